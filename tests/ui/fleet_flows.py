@@ -152,6 +152,9 @@ def check_site_page(site: Site, browser: Browser) -> None:
     # The stream opens some time after the click, and has only later lines.
     numbers = itertools.count()
     until(lambda: site.register(f"logged-{next(numbers)}") or "service=logged" in browser.text(".log"))
+    browser.press("Node logs")
+    browser.sees("site connection established", "[aria-label='Node logs']")
+    assert_fits_phone(browser)
     browser.press("Report")
     browser.press("till")
     browser.sees("Discovery returns none of 1 instance")

@@ -23,7 +23,7 @@ class Sites(contextlib.ExitStack):
         """Without an invitation, the site does not connect yet."""
         folder = pathlib.Path(tempfile.mkdtemp(prefix=f"{name}.", dir=self.hub.folder))
         joins = [f"-retry-join-wan={invitation}"] if invitation else []
-        site = Site(self.hub.lictor, folder, config, [f"-datacenter={name}", *joins])
+        site = Site(self.hub.lictor, folder, config, [f"-datacenter={name}", "-hcl=fleet { allow_diagnostics = true }", *joins])
         self.callback(site.kill)
         return site
 

@@ -13,13 +13,21 @@ use super::command::{COMMAND_DEFAULTS, Command, Failure, Invocation};
 use super::options::client_config_from_flags;
 
 /// The exit code when the checks could not run.
-const EXIT_UNKNOWN: u8 = 3;
+pub(crate) const EXIT_UNKNOWN: u8 = 3;
 
 /// The agent recovery token that `lictor init` writes, in its default place.
 const AGENT_TOKEN_FILE: &str = "/etc/lictor.d/agent.token";
 
 /// The request timeout. It allows time for the agent's probes, and for a server to resolve the token.
 const TIMEOUT: Duration = Duration::from_secs(30);
+
+pub(crate) const SKIP: FlagSpec = FlagSpec::value(
+    "skip",
+    "check",
+    "Name of a check to skip. A skipped check is not reported and does not affect the exit code. May be given several \
+    times.",
+)
+.repeated();
 
 /// The rows of the command table.
 pub const COMMANDS: &[Command] = &[Command {
@@ -36,16 +44,7 @@ pub const COMMANDS: &[Command] = &[Command {
         Exits with 0 if there are no problems, 1 if there are only warnings, 2 if a problem is\n\
         critical, and 3 if the checks could not run.",
     examples: &["doctor", "doctor -format=json", "doctor -skip=failure-tolerance"],
-    flags: &[
-        FlagSpec::value("format", "string", "Output format: pretty or json. The default is pretty."),
-        FlagSpec::value(
-            "skip",
-            "check",
-            "Name of a check to skip. A skipped check is not reported and does not \
-            affect the exit code. May be given several times.",
-        )
-        .repeated(),
-    ],
+    flags: &[FlagSpec::value("format", "string", "Output format: pretty or json. The default is pretty."), SKIP],
     flag_error_code: EXIT_UNKNOWN,
     run: Some(run),
     ..COMMAND_DEFAULTS
@@ -53,12 +52,29 @@ pub const COMMANDS: &[Command] = &[Command {
 
 fn run(run: &mut Invocation) -> Result<(), Failure> {
     let report = print_report(run).map_err(|failure| Failure { code: EXIT_UNKNOWN, ..failure })?;
-    let code = match report.problems.iter().map(|problem| problem.severity).max() {
-        None => return Ok(()),
+    match exit_code(report.problems.iter()) {
+        0 => Ok(()),
+        code => Err(Failure { code, ..Failure::new("") }),
+    }
+}
+
+pub(crate) fn exit_code<'a>(problems: impl Iterator<Item = &'a Problem>) -> u8 {
+    match problems.map(|problem| problem.severity).max() {
+        None => 0,
         Some(Severity::Warning) => 1,
         Some(Severity::Critical) => 2,
-    };
-    Err(Failure { code, ..Failure::new("") })
+    }
+}
+
+/// Returns the names in `-skip`, which must be known checks.
+pub(crate) fn skipped_checks(run: &Invocation) -> Result<Vec<String>, Failure> {
+    let (omitted, known) = (run.flags.all("skip"), check_names());
+    match omitted.iter().find(|name| !known.contains(&name.as_str())) {
+        Some(name) => {
+            Err(Failure::new(format!("unknown check {name:?} in -skip: expected one of {}", known.join(", "))))
+        }
+        None => Ok(omitted.to_vec()),
+    }
 }
 
 fn print_report(run: &mut Invocation) -> Result<Report, Failure> {
@@ -68,10 +84,7 @@ fn print_report(run: &mut Invocation) -> Result<Report, Failure> {
         "json" => true,
         other => return Err(Failure::new(format!("Invalid format {other:?}: expected pretty or json"))),
     };
-    let (omitted, known) = (run.flags.all("skip"), check_names());
-    if let Some(name) = omitted.iter().find(|name| !known.contains(&name.as_str())) {
-        return Err(Failure::new(format!("unknown check {name:?} in -skip: expected one of {}", known.join(", "))));
-    }
+    let omitted = skipped_checks(run)?;
     let mut report = fetch_report(run)?;
     report.problems.retain(|problem| !omitted.contains(&problem.check));
     report.skipped.retain(|skipped| !omitted.contains(&skipped.check));
@@ -120,7 +133,7 @@ fn fetch_report(run: &Invocation) -> Result<Report, Failure> {
     Err(Failure::new(format!("Error checking the agent: {cause}")))
 }
 
-fn format_report(Report { node, problems, skipped }: &Report) -> String {
+pub(crate) fn format_report(Report { node, problems, skipped }: &Report) -> String {
     let mut lines = Vec::new();
     for Problem { check, severity, message, remedy } in problems {
         let label = match severity {

@@ -96,6 +96,7 @@ const MODULE_COMMANDS: &[&[Command]] = &[
     fleet::hold::COMMANDS,
     rtt::COMMANDS,
     fleet::site::COMMANDS,
+    fleet::site_diagnostics::COMMANDS,
     fleet::site_status::COMMANDS,
     fleet::window::COMMANDS,
     snapshot::COMMANDS,

@@ -26,7 +26,7 @@ use agent_runtime::env::{BoxFuture, Stream};
 use agent_runtime::telemetry::{Counter, RequestId};
 use bytes::Bytes;
 
-use crate::fleet::site::{node_status, node_values};
+use crate::fleet::site::{diagnostics, node_status, node_values};
 use crate::{ServerApi, audit, respond_to_agent};
 
 /// A server's handlers for RPCs from other agents.
@@ -284,6 +284,9 @@ async fn handle_agent_catalog_request(
         }
         CatalogRequestHead::Status { node, is_forwarded } => postcard::to_allocvec(
             &Box::pin(node_status::receive(api, (who, token), (&node, is_forwarded), payload)).await,
+        ),
+        CatalogRequestHead::Diagnostics { node, is_forwarded } => postcard::to_allocvec(
+            &Box::pin(diagnostics::node::receive(api, (who, token), (&node, is_forwarded), payload)).await,
         ),
         CatalogRequestHead::Values { node, is_forwarded } => postcard::to_allocvec(
             &Box::pin(node_values::receive(api, (who, token), (&node, is_forwarded), payload)).await,

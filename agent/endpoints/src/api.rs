@@ -115,6 +115,8 @@ pub struct AgentApi {
     pub update_status: watch::Sender<Option<UpdateStatus>>,
     /// The log stream; `None` in the simulator.
     pub log: Option<LogStream>,
+    /// The state of a hub's requests for the logs and findings of this site's nodes.
+    pub diagnostics: crate::Diagnostics,
     /// The audit log, if it is enabled.
     pub audit: Option<Arc<AuditLog>>,
     /// The certificates for TLS between agents.

@@ -87,6 +87,8 @@ pub use agent::process::collect_current_gauges;
 pub use api::{AgentApi, AgentIdentity, Api, ClientApi, ReloadableSettings, ServerApi};
 pub use audit::AuditLog;
 pub use encoded::{BodyCache, forwarded_cache_key as question_of};
+pub use fleet::site::diagnostics::Diagnostics;
+pub use fleet::site::diagnostics::node::run as answer_diagnostic_queries;
 pub use fleet::site::node_status::run as report_node_status;
 pub use fleet::site::node_values::run as report_node_values;
 pub use limits::{Limits, MeshSwitches};

@@ -295,6 +295,7 @@ async fn start_server(
         templates: Arc::default(),
         hub_templates: Arc::default(),
         hub_progress: Default::default(),
+        diagnostics: crate::Diagnostics::new(false),
         update_status: Default::default(),
         log: None,
         audit: None,

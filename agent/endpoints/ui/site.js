@@ -1,5 +1,5 @@
 // @ts-check
-/** The page of one site at its hub: the last report, the values, and the metrics and log of the site's leader. */
+/** The page of one site at its hub: the last report, the values, its leader's metrics and log, and its nodes' logs. */
 import { Log } from './agent.js';
 import { PendingDevices } from './approvals.js';
 import { deliveryNotes, describeWindow } from './delivery.js';
@@ -10,6 +10,7 @@ import { Plot } from './measurements.js';
 import { contains, Copy, Icon, Instead, many, Refused, Search, State, useNow } from './parts.js';
 import { useAllowed } from './rights.js';
 import { linkTo } from './route.js';
+import { NodeLogs } from './site-logs.js';
 import { duration } from './time.js';
 
 /** @typedef {import('./fleet-status.js').Report} Report */
@@ -20,7 +21,7 @@ import { duration } from './time.js';
 const METRICS_SHOWN = 200;
 const PLOTS_SHOWN = 60;
 const PLOTS_WITHOUT_SEARCH = 12;
-const VIEWS = { '': 'Report', metrics: 'Metrics', log: 'Log' };
+const VIEWS = { '': 'Report', metrics: 'Metrics', log: 'Log', logs: 'Node logs' };
 
 /** @param {{ route: Route }} props */
 export function SitePage({ route }) {
@@ -50,6 +51,7 @@ function Known({ site, route, path }) {
       <a class="button" href=${linkTo('services', '', { dc: name })}>Services</a>
     </div></nav>`}
     ${view === 'log' ? html`<${Log} route=${route} path=${`${path}/agent/monitor`} />`
+      : view === 'logs' ? html`<${NodeLogs} route=${route} path=${`${path}/agent/logs`} />`
       : view === 'metrics' ? html`<${Metrics} route=${route} path=${`${path}/agent/metrics`} />`
       : html`<${Details} ...${{ site, at, route }} />`}`;
 }

@@ -84,6 +84,7 @@ mod secure_example;
 mod session_checks;
 mod shortages;
 mod site_clients;
+mod site_diagnostics;
 mod site_reports;
 mod site_traffic;
 mod sites;

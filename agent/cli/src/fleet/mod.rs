@@ -5,6 +5,7 @@ pub mod hold;
 pub mod rollout;
 pub(crate) mod site;
 mod site_clients;
+pub(crate) mod site_diagnostics;
 pub(crate) mod site_status;
 mod site_traffic;
 pub(crate) mod window;

@@ -124,6 +124,13 @@ pub enum CatalogRequestHead {
         /// Whether a server has forwarded the request, so that it must not be forwarded again.
         is_forwarded: bool,
     },
+    /// Sends the leader a node's reply to a diagnostic query, if any. The response is the next query for the node.
+    Diagnostics {
+        /// The node.
+        node: String,
+        /// Whether a server has forwarded the request, so that it must not be forwarded again.
+        is_forwarded: bool,
+    },
 }
 
 /// The transport and policy of a DNS question that a client agent forwards. The payload is the packet.

@@ -66,6 +66,12 @@ impl Permissions {
         self.all_of.is_some()
     }
 
+    /// The permission sets that must all allow a request: the parts of an intersection, or else this set itself.
+    #[must_use]
+    pub fn limits(&self) -> &[Permissions] {
+        self.all_of.as_deref().unwrap_or(std::slice::from_ref(self))
+    }
+
     /// Whether `access` to `resource` is allowed.
     #[must_use]
     pub fn allows(&self, access: Access, resource: Resource<'_>) -> bool {

@@ -271,6 +271,7 @@ impl Agent {
             hub_progress: watch::Sender::default(),
             update_status: watch::Sender::new(parts.updates.as_ref().map(|_| Default::default())),
             log: parts.log,
+            diagnostics: agent_endpoints::Diagnostics::new(settings.config.fleet.allow_diagnostics),
             audit,
             agent_tls,
             https_tls,

@@ -8,6 +8,7 @@ use agent_core::doctor::ConfigSummary;
 use agent_core::local::{Definitions, Input};
 use agent_endpoints::ReloadableSettings;
 use agent_local::sync::LocalError;
+use agent_runtime::crash_log;
 
 use super::{Agent, assign_registration_token, settings};
 use crate::config::Reloadable;
@@ -64,6 +65,7 @@ impl Agent {
         }
         let mut definitions = definitions;
         assign_registration_token(&self.api.access, &mut definitions);
+        self.allow_diagnostics(fleet.allow_diagnostics).await;
         // Declare the plugins first, because checks may use new ones.
         let meta = settings::reloadable_settings(&node_meta, http_conns_per_client_max).meta;
         let change = |node: &mut super::fleet::NodeConfig| {
@@ -92,5 +94,13 @@ impl Agent {
         }
         self.replace_discoverers(discover).await;
         Ok(())
+    }
+
+    async fn allow_diagnostics(&self, is_allowed: bool) {
+        self.api.diagnostics.set_allowed(is_allowed);
+        if let Some(data_dir) = self.api.access.settings.data_dir.clone().filter(|_| is_allowed) {
+            // The task logs its own failure.
+            let _ = tokio::task::spawn_blocking(move || crash_log::start(&data_dir, true)).await;
+        }
     }
 }

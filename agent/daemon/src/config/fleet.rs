@@ -34,6 +34,8 @@ pub struct FleetLimits {
     pub allow_proxies: bool,
     /// Whether HTTP checks from the hub may call the API of agents. Such requests do not get the agent's default token.
     pub allow_agent_api: bool,
+    /// Whether the hub may read the node's recent log and crashes, and run `doctor` on it.
+    pub allow_diagnostics: bool,
     /// The hub's policy with which the node answers DNS queries; empty for none.
     pub dns_policy: String,
 }
@@ -82,6 +84,7 @@ pub(super) fn read_fleet_limits(reader: &mut Reader<'_>) -> FleetLimits {
         http_methods: document.list("fleet.http_methods").iter().map(|method| method.to_ascii_uppercase()).collect(),
         allow_proxies: document.bool("fleet.allow_proxies").unwrap_or(false),
         allow_agent_api: document.bool("fleet.allow_agent_api").unwrap_or(false),
+        allow_diagnostics: document.bool("fleet.allow_diagnostics").unwrap_or(false),
         dns_policy,
     }
 }

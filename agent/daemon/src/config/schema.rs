@@ -151,7 +151,7 @@ static ROWS: &[Row] = &[
     Row("fleet", Text, Used, &["hub", "dns_policy"]),
     Row("fleet", List, Used, &["template_directories", "usable_plugins", "replaceable_plugins", "http_methods"]),
     Row("fleet", Any, Used, &["commands", "plugin_allow"]),
-    Row("fleet", Bool, Used, &["allow_proxies", "allow_agent_api"]),
+    Row("fleet", Bool, Used, &["allow_proxies", "allow_agent_api", "allow_diagnostics"]),
     // Updates from the hub.
     Row("fleet", List, Used, &["release_keys"]),
     // The audit log.

@@ -51,7 +51,7 @@ const WRITABLE_PREFIXES: [&str; 8] = [
 const ACL_PREFIXES: [&str; 4] = ["/v1/acl/token", "/v1/acl/policy", "/v1/acl/policies", "/v1/acl/role"];
 
 /// Paths below `/v1/site/NAME/` that a session may read.
-const READABLE_SITE_PATHS: [&str; 2] = ["agent/metrics", "agent/monitor"];
+const READABLE_SITE_PATHS: [&str; 3] = ["agent/logs", "agent/metrics", "agent/monitor"];
 
 /// Path prefixes of the fleet that a session may `PUT` with its page key. These writes admit a device, or change what
 /// sites run. Starting a rollout, or changing labels or site policies, requires a token.
@@ -131,6 +131,7 @@ mod tests {
             (Method::GET, "/v1/sites?limit=50", cookie),
             (Method::GET, "/v1/site/shop-1", cookie),
             (Method::GET, "/v1/site/shop-1/agent/monitor", cookie),
+            (Method::GET, "/v1/site/shop-1/agent/logs?max-age=1h", cookie),
             (Method::GET, "/v1/fleet/rollout", cookie),
             (Method::PUT, "/v1/fleet/rollout/undo", page_key),
             (Method::PUT, "/v1/sites/approve/shop-1?fingerprint=ab", page_key),

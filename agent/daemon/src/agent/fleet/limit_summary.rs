@@ -27,6 +27,7 @@ pub(super) fn summarize_fleet_block(limits: &FleetLimits) -> LimitSummary {
         usable_plugins: _,
         replaceable_plugins: _,
         allow_agent_api: _,
+        allow_diagnostics: _,
         dns_policy: _,
     } = limits;
     let mut grants = plugin_allow_block.clone();

@@ -250,6 +250,7 @@ fn sample_rpc_head(name: &str) -> Option<RequestHead<'static>> {
         "Write" | "Write+other" => CatalogRequestHead::Write,
         "Status" => CatalogRequestHead::Status { node: "caller".into(), is_forwarded: false },
         "Values" => CatalogRequestHead::Values { node: "caller".into(), is_forwarded: false },
+        "Diagnostics" => CatalogRequestHead::Diagnostics { node: "caller".into(), is_forwarded: false },
         other => panic!("add a sample of {other}"),
     };
     Some(match kind {

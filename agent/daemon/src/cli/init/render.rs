@@ -179,6 +179,9 @@ fleet {{
   # DNS answers with the permissions of the hub's policy of this name. Without that policy, it answers nothing.
   dns_policy = "dns"
 
+  # The hub may read this node's recent log and crashes, and run `lictor doctor` on it.
+  allow_diagnostics = true
+
   # The hub may update this node with releases that one of these keys has signed. See `lictor release keygen`.
   {release_keys}
 

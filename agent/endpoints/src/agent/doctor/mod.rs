@@ -9,11 +9,11 @@ mod denials;
 mod local;
 mod servers;
 
-use agent_core::doctor::{Facts, Failure, Federation, Gossip, diagnose};
+use agent_core::doctor::{Facts, Failure, Federation, Gossip, Report, diagnose};
 use agent_core::state::State;
 use agent_core::wan;
 use agent_gossip as gossip;
-use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::authorize::{Access, Authorizer, Resource};
 use agent_http::message::{ApiError, Request, Response};
 
 use crate::Api;
@@ -25,25 +25,31 @@ pub(crate) const ROUTES: &[Route] = &[
 ];
 
 async fn report(api: &Api, request: &Request) -> Result<Response, ApiError> {
+    let is_recovery = api.access.recovery_permissions(request.authorizer.token()).is_some();
+    let report = run_checks(api, &request.authorizer, is_recovery).await?;
+    Ok(Response::json(request, api.limits.pretty, &report))
+}
+
+/// Runs all checks for a caller that has `agent:read`. `is_recovery` is set for the agent recovery token.
+pub(crate) async fn run_checks(api: &Api, authorizer: &Authorizer, is_recovery: bool) -> Result<Report, ApiError> {
     let config = api.adjustable.load().summary.clone();
     let (servers, gossip, disks) = tokio::join!(
         servers::probe_rpc(api),
-        gossip_facts(api, request),
+        gossip_facts(api, authorizer),
         local::measure_disks(config.directories.clone())
     );
-    let is_recovery = api.access.recovery_permissions(request.authorizer.token()).is_some();
-    let may_read = |resource: Resource<'_>| is_recovery || request.authorizer.allows(Access::Read, resource);
+    let may_read = |resource: Resource<'_>| is_recovery || authorizer.allows(Access::Read, resource);
     let federation = may_read(Resource::Operator).then(|| federation_facts(api));
     let mut facts = Facts { servers, gossip: gossip?, disks, federation, ..local::facts(api, config) };
     denials::add_denied_updates(&mut facts, &api.local.view(), may_read);
-    Ok(Response::json(request, api.limits.pretty, &diagnose(&facts)))
+    Ok(diagnose(&facts))
 }
 
-async fn gossip_facts(api: &Api, request: &Request) -> Result<Gossip, ApiError> {
+async fn gossip_facts(api: &Api, authorizer: &Authorizer) -> Result<Gossip, ApiError> {
     let (is_encrypted, udp_blocked) =
         api.gossip.inspect(|pool| (pool.stats().encrypted, pool.udp_blocked_members())).await?;
     let tcp_blocked = servers::probe_gossip(api).await;
-    let visible = |name: &str| match request.authorizer.allows(Access::Read, Resource::Node(name)) {
+    let visible = |name: &str| match authorizer.allows(Access::Read, Resource::Node(name)) {
         true => name.to_owned(),
         false => "(name hidden by ACLs)".to_owned(),
     };

@@ -2,6 +2,7 @@
 
 pub(crate) mod clients;
 mod convert;
+pub(crate) mod diagnostics;
 pub(crate) mod node_status;
 pub(crate) mod node_values;
 pub(crate) mod pass_through;

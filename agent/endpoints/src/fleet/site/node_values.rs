@@ -76,7 +76,7 @@ fn reading<'a>(node: &'a str, view: &'a LocalView, metric: &'a PluginMetric) -> 
 }
 
 /// Whether a member is a live server of version 0.7, which would log each request as an error.
-fn is_server_without_values(member: &Member) -> bool {
+pub(super) fn is_server_without_values(member: &Member) -> bool {
     let tags = &member.profile.tags;
     member.status == Status::Alive
         && tags.get("role").is_some_and(|role| role == "consul")

@@ -1,4 +1,5 @@
 //! `/v1/site/NAME/agent/...`: reads the metrics, log, plugins or templates of a site's leader from the hub.
+//! [`diagnostics`] serves the endpoints that concern all nodes of the site.
 //!
 //! The site authorizes the request with the caller's permissions and its own `wan.hub_policy`.
 
@@ -15,12 +16,13 @@ use hyper::header::CONTENT_TYPE;
 use hyper::{Method, StatusCode};
 use tokio::sync::mpsc;
 
+use super::diagnostics;
 use crate::routes::{Handler, check_route_access, route_of};
 use crate::{Api, ServerApi};
 
 const AGENT_API_PREFIX: &str = "/v1/agent/";
 const FORWARDED_ENDPOINTS: [&str; 4] = ["metrics", "monitor", "plugins", "templates"];
-const FORWARDED_PARAMETERS: [&str; 3] = ["loglevel", "logjson", "pretty"];
+const FORWARDED_PARAMETERS: [&str; 5] = ["loglevel", "logjson", "pretty", "node", "max-age"];
 
 /// Forwards a request from the hub to an agent endpoint of a site. `endpoint` is the path below `/v1/agent/`.
 pub(super) async fn forward_to_site(
@@ -33,10 +35,12 @@ pub(super) async fn forward_to_site(
     if request.is_remote_origin {
         return Err(ApiError::denied());
     }
-    if !FORWARDED_ENDPOINTS.contains(&endpoint) {
+    let is_diagnostic = diagnostics::ENDPOINTS.contains(&endpoint);
+    if !is_diagnostic && !FORWARDED_ENDPOINTS.contains(&endpoint) {
         return Err(ApiError::not_found(format!(
-            "a site offers only these agent endpoints: {}",
-            FORWARDED_ENDPOINTS.join(", ")
+            "a site offers only these agent endpoints: {}, {}",
+            FORWARDED_ENDPOINTS.join(", "),
+            diagnostics::ENDPOINTS.join(", ")
         )));
     }
     api.fleet.site(site).ok_or_else(|| super::api_error(ChangeError::Unknown(site.to_owned())))?;
@@ -44,10 +48,14 @@ pub(super) async fn forward_to_site(
     query.retain(|(name, _)| FORWARDED_PARAMETERS.contains(&name.as_str()));
     let wants_prometheus = endpoint == "metrics" && request.wants_prometheus();
     query.extend(wants_prometheus.then(|| ("format".to_owned(), "prometheus".to_owned())));
-    let target = format!("{AGENT_API_PREFIX}{endpoint}?{}", encode_query(&query));
+    let prefix = if is_diagnostic { diagnostics::SITE_PATH_PREFIX } else { AGENT_API_PREFIX };
+    let target = format!("{prefix}{endpoint}?{}", encode_query(&query));
     let forwarded = crate::own_api::request(Method::GET, &target, request.authorizer.token(), Bytes::new())?;
     let response = api.wan.send_remote_http(RemoteTarget::Datacenter(site), &forwarded, false).await;
     let response = response.map_err(|error| ApiError::new(StatusCode::BAD_GATEWAY, error.to_string()))?;
+    if is_diagnostic && response.status == StatusCode::NOT_FOUND && response.body_bytes().is_empty() {
+        return Err(ApiError::not_found(format!("diagnostics need lictor 0.8 or later on the servers of {site}")));
+    }
     // Do not relay a site's 5xx status, which would look like a failure of this server.
     let status = if response.status.is_success() || response.status.is_client_error() {
         response.status
@@ -110,13 +118,17 @@ pub(crate) fn is_from_hub(request: &Request) -> bool {
         && request.method == Method::GET
         && is_delegated(token)
         && !is_from_site(token)
-        && request.path.strip_prefix(AGENT_API_PREFIX).is_some_and(|endpoint| FORWARDED_ENDPOINTS.contains(&endpoint))
+        && (request.path.starts_with(diagnostics::SITE_PATH_PREFIX)
+            || request.path.strip_prefix(AGENT_API_PREFIX).is_some_and(|name| FORWARDED_ENDPOINTS.contains(&name)))
 }
 
 /// Serves, on a site, a request that the hub forwarded. The caller's permissions apply even if ACLs are disabled here.
 pub(crate) async fn serve_hub_request(server: Arc<ServerApi>, mut request: Request) -> Result<Response, ApiError> {
     if server.limits.blocked.iter().any(|prefix| request.path.starts_with(prefix.as_str())) {
         return Err(ApiError::new(StatusCode::FORBIDDEN, "Endpoint is blocked by agent configuration"));
+    }
+    if request.path.starts_with(diagnostics::SITE_PATH_PREFIX) {
+        return Box::pin(diagnostics::collect(&server, &mut request)).await;
     }
     let route = route_of(&request.method, &request.path).ok_or_else(ApiError::denied)?;
     let Handler::Here(handler) = route.handler else { return Err(ApiError::denied()) };

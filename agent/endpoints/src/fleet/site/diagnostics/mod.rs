@@ -1,0 +1,146 @@
+//! `/v1/site/NAME/agent/logs` and `doctor`: a site's leader collects the diagnostics of its nodes for the hub.
+//!
+//! Client agents accept no connections, so each node that sets `fleet.allow_diagnostics` keeps one request open at the
+//! leader ([`node`]). The leader answers that request with a query, and the node's next request carries the reply.
+//! The messages are in [`agent_core::fleet::diagnostics`].
+
+pub(crate) mod node;
+mod queue;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use agent_core::fleet::diagnostics::{NODES_MAX, NodeDiagnostics, Query, RESPONSE_BYTES_MAX, Subject};
+use agent_core::fleet::wire::RuleSet;
+use agent_core::level::{LEVEL_TAG, Level, SAFE_ROLLOUTS};
+use agent_core::state::catalog::SERF_HEALTH;
+use agent_core::state::tables::fold_case;
+use agent_gossip::{Member, Status};
+use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::{ApiError, Request, Response};
+use futures_util::future::join_all;
+use hyper::StatusCode;
+
+pub use queue::Diagnostics;
+
+use super::node_values::is_server_without_values;
+use crate::{Api, ServerApi};
+
+/// The endpoints below `/v1/site/NAME/agent/`.
+pub(super) const ENDPOINTS: [&str; 2] = ["logs", "doctor"];
+
+/// The path of those endpoints on a site connection. It is not a route, so only a hub reaches it.
+pub(super) const SITE_PATH_PREFIX: &str = "/v1/internal/site/diagnostics/";
+
+const DEFAULT_MAX_AGE: &str = "1h";
+
+/// Why a node's diagnostics are missing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+enum NodeError {
+    #[error("Permission denied: the token and the site's wan.hub_policy must grant agent:read on this node")]
+    Denied,
+    #[error("the node does not permit diagnostics: set fleet.allow_diagnostics = true in its configuration")]
+    NotAllowed,
+    #[error("the node does not set fleet.allow_diagnostics = true, or has no connection to the site's leader")]
+    NotListening,
+    #[error("the node did not respond in time")]
+    TimedOut,
+    #[error("the node has failed or is unreachable")]
+    Failed,
+    #[error("diagnostics need lictor 0.8 or later on this node and on the site's servers")]
+    TooOld,
+}
+
+/// Serves, on a site's leader, a request that the hub forwarded. The caller's permissions apply even if ACLs are
+/// disabled here.
+pub(super) async fn collect(api: &Arc<ServerApi>, request: &mut Request) -> Result<Response, ApiError> {
+    let authorizer = crate::identify::resolve_authorizer(api, request.authorizer.token()).await?;
+    request.authorizer = authorizer;
+    let request = &*request;
+    let caller = request.authorizer.resolved_permissions().ok_or_else(ApiError::denied)?;
+    let limits: Vec<RuleSet> = caller.rights.limits().iter().map(RuleSet::from).collect();
+    let (subject, nodes) = (parse_subject(request)?, select_nodes(api, request)?);
+    let Ok(_slot) = api.diagnostics.requests.try_acquire() else {
+        let message = "the site is already serving several diagnostic requests: retry later";
+        return Err(ApiError::new(StatusCode::TOO_MANY_REQUESTS, message));
+    };
+    let (mut queries, bytes_max) = (Vec::new(), RESPONSE_BYTES_MAX / nodes.len());
+    for (name, member) in nodes {
+        let query = Query { id: api.env.random.u64(), subject, limits: limits.clone(), bytes_max };
+        queries.push(diagnose_node(api, request, name, member, query));
+    }
+    Ok(Response::json(request, false, &join_all(queries).await))
+}
+
+fn parse_subject(request: &Request) -> Result<Subject, ApiError> {
+    match request.path.strip_prefix(SITE_PATH_PREFIX) {
+        Some("doctor") => Ok(Subject::Doctor),
+        Some("logs") => agent_compat::duration::parse_ms(request.parameter("max-age").unwrap_or(DEFAULT_MAX_AGE))
+            .map(|age_ms_max| Subject::Logs { age_ms_max })
+            .map_err(|error| ApiError::bad_request(format!("invalid max-age: {error}"))),
+        _ => Err(ApiError::not_found("the site's version of lictor does not offer these diagnostics")),
+    }
+}
+
+/// Returns the selected nodes that the caller may know of, at least one, each with its gossip member if it has one.
+fn select_nodes(api: &ServerApi, request: &Request) -> Result<Vec<(String, Option<Member>)>, ApiError> {
+    let (state, roster) = (api.store.snapshot(), api.gossip.roster());
+    // After a restart, gossip knows nothing of the agents that have not returned.
+    let agents = state.nodes.iter().filter(|(folded, _)| state.checks.find(folded, SERF_HEALTH).is_some());
+    let mut nodes: BTreeMap<String, (String, Option<Member>)> =
+        agents.map(|(_, node)| (fold_case(&node.name), (node.name.clone(), None))).collect();
+    for member in &roster.members {
+        let name = &*member.profile.name;
+        match member.status {
+            Status::Left => nodes.remove(&fold_case(name)),
+            Status::Alive | Status::Leaving | Status::Failed => {
+                nodes.insert(fold_case(name), (name.to_owned(), Some(member.clone())))
+            }
+        };
+    }
+    if let Some(name) = request.parameter("node") {
+        request.require(Access::Read, Resource::Agent(name))?;
+        let unknown = || ApiError::not_found(format!("the site has no agent with the node name {name:?}"));
+        return Ok(vec![nodes.remove(&fold_case(name)).ok_or_else(unknown)?]);
+    }
+    let may_read = |resource: Resource<'_>| request.authorizer.allows(Access::Read, resource);
+    nodes.retain(|_, (name, _)| may_read(Resource::Agent(name.as_str())) || may_read(Resource::Node(name.as_str())));
+    if !nodes.values().any(|(name, _)| may_read(Resource::Agent(name.as_str()))) {
+        return Err(ApiError::denied());
+    }
+    if nodes.len() > NODES_MAX {
+        return Err(ApiError::bad_request(format!("the site has more than {NODES_MAX} nodes: select one node")));
+    }
+    Ok(nodes.into_values().collect())
+}
+
+async fn diagnose_node(
+    api: &Arc<ServerApi>,
+    request: &Request,
+    name: String,
+    member: Option<Member>,
+    query: Query,
+) -> NodeDiagnostics {
+    if !request.authorizer.allows(Access::Read, Resource::Agent(&name)) {
+        return NodeDiagnostics { node: name, ..NodeDiagnostics::from_error(NodeError::Denied) };
+    }
+    let bytes_max = query.bytes_max;
+    // Query even a failed member, because its gossip may be the very problem.
+    let reply = match name == api.identity.node_name {
+        true => Ok(Box::pin(node::answer(&Api::Server(Arc::clone(api)), query)).await),
+        false => api.diagnostics.query_node(&name, query).await,
+    };
+    let reply = reply.unwrap_or_else(|error| NodeDiagnostics::from_error(explain_silence(api, member.as_ref(), error)));
+    let tag = |key: &str| member.as_ref().and_then(|member| member.profile.tags.get(key)).unwrap_or("").to_owned();
+    let mut diagnostics = NodeDiagnostics { node: name, version: tag("lictor"), release: tag("release"), ..reply };
+    diagnostics.shrink_to(bytes_max);
+    diagnostics
+}
+
+/// Replaces the error of a node that sent no reply with its cause, if gossip shows one.
+fn explain_silence(api: &ServerApi, member: Option<&Member>, error: NodeError) -> NodeError {
+    let Some(member) = member.filter(|member| member.status != Status::Failed) else { return NodeError::Failed };
+    let level = member.profile.tags.get(LEVEL_TAG).and_then(|text| text.parse::<Level>().ok());
+    let is_too_old = level < Some(SAFE_ROLLOUTS) || api.gossip.roster().members.iter().any(is_server_without_values);
+    if is_too_old { NodeError::TooOld } else { error }
+}

@@ -1,0 +1,127 @@
+//! The queries that a site's leader holds for its nodes, and this node's permission to answer such queries.
+
+use std::time::Duration;
+
+use agent_core::fleet::diagnostics::{NodeDiagnostics, Query};
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::{Semaphore, oneshot, watch};
+use tokio::time::timeout;
+
+use super::NodeError;
+
+/// The maximum number of concurrent requests from hubs.
+const REQUESTS_MAX: usize = 4;
+
+/// How long a query waits for a node that has no open request.
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The further time for the node's reply. `doctor` needs 3 s if a server is down, and the hub waits 10 s in total.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// An agent's state for `lictor site logs` and `lictor site doctor`.
+pub struct Diagnostics {
+    /// The setting `fleet.allow_diagnostics`.
+    pub(super) is_allowed: watch::Sender<bool>,
+    /// One permit for each request from a hub, which also bounds `pending`.
+    pub(super) requests: Semaphore,
+    /// The queries without a reply, oldest first.
+    pending: Mutex<Vec<PendingQuery>>,
+    added: watch::Sender<()>,
+}
+
+struct PendingQuery {
+    node: String,
+    query: Query,
+    is_delivered: bool,
+    reply: oneshot::Sender<NodeDiagnostics>,
+}
+
+impl Diagnostics {
+    /// Creates the state of an agent with this value of `fleet.allow_diagnostics`.
+    pub fn new(is_allowed: bool) -> Diagnostics {
+        Diagnostics {
+            is_allowed: watch::Sender::new(is_allowed),
+            requests: Semaphore::new(REQUESTS_MAX),
+            pending: Mutex::default(),
+            added: watch::Sender::new(()),
+        }
+    }
+
+    /// Applies a reloaded value of `fleet.allow_diagnostics`.
+    pub fn set_allowed(&self, is_allowed: bool) {
+        self.is_allowed.send_if_modified(|current| std::mem::replace(current, is_allowed) != is_allowed);
+    }
+
+    /// Offers a query to a node, and waits for the reply.
+    pub(super) async fn query_node(&self, node: &str, query: Query) -> Result<NodeDiagnostics, NodeError> {
+        let (reply, mut rx) = oneshot::channel();
+        self.lock_pending().push(PendingQuery { node: node.to_owned(), query, is_delivered: false, reply });
+        self.added.send_replace(());
+        if let Ok(Ok(reply)) = timeout(DELIVERY_TIMEOUT, &mut rx).await {
+            return Ok(reply);
+        }
+        // The node may also be busy with another caller's query.
+        let is_working = self.lock_pending().iter().any(|pending| pending.node == node && pending.is_delivered);
+        match timeout(if is_working { REPLY_TIMEOUT } else { Duration::ZERO }, rx).await {
+            Ok(Ok(reply)) => Ok(reply),
+            _ if is_working => Err(NodeError::TimedOut),
+            _ => Err(NodeError::NotListening),
+        }
+    }
+
+    /// Waits for a query for a node. The query stays pending until its reply, because this request may be a dead one.
+    pub(super) async fn next_query(&self, node: &str) -> Query {
+        let mut added = self.added.subscribe();
+        loop {
+            if let Some(query) = self.deliver(node) {
+                return query;
+            }
+            // The sender lives as long as `self`.
+            let _ = added.changed().await;
+        }
+    }
+
+    /// Passes on a node's reply. Ignores a reply that is late, or that answers the query of another node.
+    pub(super) fn accept_reply(&self, node: &str, id: u64, reply: NodeDiagnostics) {
+        let mut queries = self.lock_pending();
+        if let Some(position) = queries.iter().position(|pending| pending.node == node && pending.query.id == id) {
+            // The caller may have stopped waiting.
+            let _ = queries.remove(position).reply.send(reply);
+        }
+    }
+
+    fn deliver(&self, node: &str) -> Option<Query> {
+        let mut queries = self.lock_pending();
+        let pending = queries.iter_mut().find(|pending| pending.node == node)?;
+        pending.is_delivered = true;
+        Some(pending.query.clone())
+    }
+
+    /// Locks the queries, and removes those whose callers have stopped waiting.
+    fn lock_pending(&self) -> MutexGuard<'_, Vec<PendingQuery>> {
+        let mut queries = self.pending.lock();
+        queries.retain(|pending| !pending.reply.is_closed());
+        queries
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use agent_core::fleet::diagnostics::Subject;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_the_queried_node_can_reply() {
+        let leader = &Diagnostics::new(false);
+        let query = Query { id: 7, subject: Subject::Doctor, limits: Vec::new(), bytes_max: 0 };
+        assert_eq!(leader.query_node("till", query.clone()).await, Err(NodeError::NotListening));
+        for (sender, expected) in [("other", Err(NodeError::TimedOut)), ("till", Ok(NodeDiagnostics::default()))] {
+            let reply = async {
+                let id = leader.next_query("till").await.id;
+                leader.accept_reply(sender, id, NodeDiagnostics::default());
+            };
+            assert_eq!(tokio::join!(leader.query_node("till", query.clone()), reply).0, expected);
+        }
+    }
+}
