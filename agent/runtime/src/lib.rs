@@ -9,6 +9,7 @@
 //! - [`process_group`], [`reexec`] and [`notify`] handle child processes, re-execution and the service manager.
 //! - [`shortages`] lists the resources that are short. [`fair_queue`] shares a bounded resource, such as the threads of
 //!   [`resolver`].
+//! - [`release_files`] stores the downloads of releases, and [`disk_space`] measures free space.
 //! - [`exhaustion`] notices a lack of descriptors or threads.
 //! - [`crash_guard`] finds the plugin or template that crashes the process.
 //! - [`crash_log`] keeps the recent log, and the last lines and the reason of a crash.
@@ -20,6 +21,7 @@ pub mod control;
 pub mod crash_guard;
 pub mod crash_log;
 pub mod dial;
+pub mod disk_space;
 pub mod dns_exchange;
 pub mod draft_file;
 pub mod durable_file;
@@ -34,6 +36,7 @@ pub mod notify;
 pub mod open_files;
 pub mod process_group;
 pub mod reexec;
+pub mod release_files;
 pub mod resolver;
 pub mod shortages;
 pub mod sockaddr;

@@ -24,6 +24,7 @@ mod signature;
 mod supervisor;
 #[cfg(test)]
 mod tests;
+pub mod transfer;
 mod turn;
 mod updater;
 
