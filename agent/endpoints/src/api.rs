@@ -32,6 +32,7 @@ use agent_local::sync::LocalHandle;
 use agent_raft::Consensus;
 use agent_runtime::control::ControlHandle;
 use agent_runtime::env::Env;
+use agent_runtime::release_files::FileStore;
 use agent_runtime::telemetry::{LogStream, Metrics};
 use agent_tls::{AgentTls, PortTls};
 use arc_swap::{ArcSwap, ArcSwapOption};
@@ -113,6 +114,8 @@ pub struct AgentApi {
     pub hub_progress: watch::Sender<NodeProgress>,
     /// This node's progress in installing the releases from a hub; `None` if it has no updater.
     pub update_status: watch::Sender<Option<UpdateStatus>>,
+    /// The downloads of releases.
+    pub release_files: FileStore,
     /// The log stream; `None` in the simulator.
     pub log: Option<LogStream>,
     /// The state of a hub's requests for the logs and findings of this site's nodes.

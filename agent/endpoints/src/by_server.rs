@@ -304,10 +304,10 @@ fn forward_error_to_api_error(failure: &ForwardError) -> ApiError {
     ApiError::internal(failure.to_string())
 }
 
-/// Whether the response to a request may be cached. Requests with `since` are not cached, because they are never
-/// repeated.
+/// Whether the response to a request may be cached. Requests with `since` and the chunks of releases are not cached,
+/// because they are never repeated.
 fn is_cacheable(request: &Request) -> bool {
-    !request.has_parameter("since")
+    !request.has_parameter("since") && !request.path.starts_with(crate::fleet::release::CHUNK_PATH)
 }
 
 fn accepts_stale(options: Option<&ReadOptions>) -> bool {

@@ -192,6 +192,7 @@ const ROUTE_TABLES: &[&[Route]] = &[
     super::fleet::blob::ROUTES,
     super::fleet::hold::ROUTES,
     super::fleet::history::ROUTES,
+    super::fleet::release::ROUTES,
     super::fleet::revision::ROUTES,
     super::fleet::rollout::ROUTES,
     health::ROUTES,

@@ -297,6 +297,7 @@ async fn start_server(
         hub_progress: Default::default(),
         diagnostics: crate::Diagnostics::new(false),
         update_status: Default::default(),
+        release_files: Default::default(),
         log: None,
         audit: None,
         access: Arc::clone(access),
@@ -317,6 +318,7 @@ async fn start_server(
             consensus: consensus.clone(),
             levels: Arc::clone(&levels),
             metrics: Arc::clone(&agent.metrics),
+            release_files: agent.release_files.clone(),
             access: Arc::clone(access),
         },
     );

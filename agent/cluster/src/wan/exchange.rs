@@ -8,6 +8,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use agent_core::fleet::release::transfer::{ChunkRequest, ChunkScope};
 use agent_core::peering::PeerHandshake;
 use agent_core::wan::Server;
 use bytes::Bytes;
@@ -83,6 +84,8 @@ pub enum SiblingRequest {
     RefreshReport(String),
     /// Streams the values of sites: first all values that this server has, then each new batch.
     Values,
+    /// Requests a chunk of a release file.
+    ReleaseChunk(ChunkRequest, ChunkScope),
 }
 
 /// A request to check whether a site's second connection is a duplicate. It is sent to the server that holds the first

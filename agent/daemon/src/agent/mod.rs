@@ -57,6 +57,7 @@ use agent_local::plugin::Plugins;
 use agent_local::sync::{self, LocalHandle};
 use agent_runtime::control::{self, ControlRequest};
 use agent_runtime::env::{BoxFuture, Env, ListenAddress, Listener};
+use agent_runtime::release_files::FileStore;
 use agent_runtime::telemetry::{LogStream, Metrics};
 use agent_tls::{AgentTls, PortTls};
 use arc_swap::ArcSwap;
@@ -270,6 +271,7 @@ impl Agent {
             hub_templates: Arc::default(),
             hub_progress: watch::Sender::default(),
             update_status: watch::Sender::new(parts.updates.as_ref().map(|_| Default::default())),
+            release_files: FileStore::new(settings.config.data_dir.as_deref()),
             log: parts.log,
             diagnostics: agent_endpoints::Diagnostics::new(settings.config.fleet.allow_diagnostics),
             audit,

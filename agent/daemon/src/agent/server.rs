@@ -220,7 +220,7 @@ impl ServerParts {
         };
         running.tasks.spawn(servers::run(care, running.until_stopped()));
         let api = Arc::new(ServerApi {
-            fleet: Fleet::attach(&wan, settings.site_connections.clone(), fleet_deps(&catalog)),
+            fleet: Fleet::attach(&wan, settings.site_connections.clone(), fleet_deps(&catalog, &agent)),
             agent,
             store,
             consensus: consensus.clone(),
@@ -257,9 +257,19 @@ impl ServerParts {
     }
 }
 
-fn fleet_deps(RaftCatalog { store, consensus, levels, metrics, access, .. }: &RaftCatalog) -> FleetDeps {
+fn fleet_deps(
+    RaftCatalog { store, consensus, levels, metrics, access, .. }: &RaftCatalog,
+    agent: &AgentApi,
+) -> FleetDeps {
     let (store, levels, metrics, access) = (store.clone(), levels.clone(), metrics.clone(), access.clone());
-    FleetDeps { store, consensus: consensus.clone(), levels, metrics, access }
+    FleetDeps {
+        store,
+        consensus: consensus.clone(),
+        levels,
+        metrics,
+        access,
+        release_files: agent.release_files.clone(),
+    }
 }
 
 /// Starts the tasks that apply a hub's desired state, replicate from other datacenters, send notifications, and save
@@ -276,6 +286,7 @@ fn spawn_server_tasks(api: &Arc<ServerApi>, access: &Arc<AccessControl>, running
         plugin_trust: api.limits.plugin_trust.clone(),
     };
     running.spawn_until_stopped(Arc::clone(&api.fleet).apply_desired_state());
+    running.spawn_until_stopped(Arc::clone(&api.fleet).maintain_release_files());
     running.spawn_until_stopped(Arc::clone(&api.replication).run(copying));
     running.spawn_until_stopped(notify::run(notify::Deps {
         notifiers: Arc::clone(&api.notifiers),

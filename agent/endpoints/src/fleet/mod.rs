@@ -6,6 +6,7 @@ pub mod content;
 pub mod definitions;
 pub(crate) mod history;
 pub(crate) mod hold;
+pub mod release;
 pub mod restrictions;
 pub(crate) mod revision;
 #[cfg(test)]

@@ -11,6 +11,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use agent_core::fleet::clients::application::RelayedApplication;
 use agent_core::fleet::delivery::{ChunkId, FetchReply};
+use agent_core::fleet::release::FILE_BYTES_MAX;
+use agent_core::fleet::release::transfer::{self, ReleaseRequest};
 use agent_core::fleet::trailer::{decode, encode};
 use agent_core::fleet::values::wire::OpenValueStream;
 use agent_core::fleet::wire::{Call, Operation, RuleSet, SiteRequest};
@@ -50,6 +52,10 @@ const STREAMS_RESERVED_FOR_REJECTIONS: u32 = 64;
 /// The request rate limit charges a subscription as if it had transferred this many bytes. The cost is high because a
 /// subscription may require decoding an old revision.
 const SUBSCRIPTION_COST_BYTES: usize = 512 << 10;
+
+/// The first chunk of a release file makes the server hash the whole file. The request rate limit charges one byte for
+/// this many hashed bytes.
+const HASHED_BYTES_PER_CHARGED_BYTE: u64 = 16;
 
 /// The maximum size of the data after a tunnel request, in bytes.
 const TUNNEL_TRAILER_BYTES_MAX: usize = 4 << 10;
@@ -92,6 +98,8 @@ struct Connection {
     reports: Mutex<TokenBucket>,
     /// The permit that limits a site to one subscription to its desired state.
     following: Semaphore,
+    /// The permit that limits a site to one chunk of a release file at a time.
+    downloading: Semaphore,
     /// The token bucket that limits the rate of a site's values. Its lock limits the site to one stream of values.
     values: tokio::sync::Mutex<TokenBucket>,
 }
@@ -118,6 +126,7 @@ pub(super) async fn serve(fleet: &Arc<Fleet>, links: &Links, uplink: &Uplink, re
         tunnels: TunnelLimits::new(tunnels_max),
         reports: Mutex::default(),
         following: Semaphore::new(1),
+        downloading: Semaphore::new(1),
         values: tokio::sync::Mutex::default(),
     });
     let (mut requests, mut bucket) = (JoinSet::new(), TokenBucket::default());
@@ -228,6 +237,9 @@ impl Connection {
     }
 
     async fn serve_ping(&self, trailer: &[u8], mut stream: Box<dyn Stream>) -> io::Result<()> {
+        if let (RemoteEnd::Site(name), Ok(Some(request))) = (&self.remote, decode::<ReleaseRequest>(trailer)) {
+            return Box::pin(self.serve_release_request(name, request, stream)).await;
+        }
         if let Some(response) = Box::pin(self.serve_client_ping(trailer)).await {
             return write(&mut stream, &(), &response).await;
         }
@@ -240,6 +252,28 @@ impl Connection {
                 }
                 _ => super::keep_alive::answer_ping(&self.uplink, trailer, stream).await,
             },
+        }
+    }
+
+    async fn serve_release_request(
+        &self,
+        site: &str,
+        request: ReleaseRequest,
+        mut stream: Box<dyn Stream>,
+    ) -> io::Result<()> {
+        match request {
+            ReleaseRequest::ReleaseRevision(revision) => {
+                let reply = encode(&self.fleet.revision_stability(revision).await);
+                write(&mut stream, &(), &reply).await
+            }
+            ReleaseRequest::ReleaseChunk(chunk) => {
+                let size = chunk.blob.size.min(FILE_BYTES_MAX);
+                let hashing = if chunk.offset == 0 { size / HASHED_BYTES_PER_CHARGED_BYTE } else { 0 };
+                let sending = size.min(transfer::CHUNK_BYTES as u64);
+                self.transferred.fetch_add((hashing + sending) as usize, Ordering::Relaxed);
+                let _only = self.downloading.acquire().await;
+                self.fleet.send_release_chunk_to_site(site, chunk, stream).await
+            }
         }
     }
 

@@ -17,6 +17,7 @@
 //! reply.rs        encodes responses, and filters received ones
 //! quota.rs        limits on what one site can use
 //! records.rs      decoded registry records and policies
+//! releases/       carries the files of releases from the hub to a site's servers
 //! reporting.rs    the site builds and sends its report
 //! reports.rs      the hub receives, shares and saves reports
 //! rollout.rs      the hub's leader drives staged rollouts
@@ -50,6 +51,7 @@ mod outbound;
 mod quota;
 mod reachability;
 mod records;
+mod releases;
 mod reply;
 mod reporting;
 mod reports;
@@ -78,6 +80,7 @@ use agent_core::fleet::wire::ServerInfo;
 use agent_core::store::Store;
 use agent_raft::Consensus;
 use agent_runtime::env::Env;
+use agent_runtime::release_files::FileStore;
 use agent_runtime::telemetry::Metrics;
 use agent_tls::WanTls;
 use agent_uplink::{Dialer, KEEP_ALIVE_DEFAULT, ProxySettings};
@@ -144,6 +147,8 @@ pub struct FleetDeps {
     pub metrics: Arc<Metrics>,
     /// The ACL resolver, which resolves the tokens of local clients and creates temporary tokens for remote clients.
     pub access: Arc<AccessControl>,
+    /// The downloads of releases.
+    pub release_files: FileStore,
 }
 
 /// One server's part in a fleet, as hub, as site or as both.
@@ -168,6 +173,7 @@ pub struct Fleet {
     buffers: quota::ByteAllowance,
     tunnel_windows: Arc<tunnel_quota::WindowGrowth>,
     delivery: delivery::Delivery,
+    releases: releases::Releases,
     /// The lock that serializes admissions, which would otherwise compete for their invitation's record.
     admissions: tokio::sync::Mutex<()>,
     relay_limit: parking_lot::Mutex<RelayLimit>,
@@ -204,6 +210,7 @@ impl Fleet {
             buffers: quota::ByteAllowance::shared(),
             tunnel_windows: Arc::default(),
             delivery: delivery::Delivery::default(),
+            releases: releases::Releases::default(),
             admissions: tokio::sync::Mutex::default(),
             relay_limit: parking_lot::Mutex::default(),
             endpoint: watch::Sender::default(),

@@ -32,7 +32,7 @@ impl Fleet {
     }
 
     /// Whether a new connection to any address of the hub works.
-    async fn can_open_connection(&self, name: &str) -> bool {
+    pub(super) async fn can_open_connection(&self, name: &str) -> bool {
         let Some((dialer, _)) = self.endpoint.borrow().clone() else { return false };
         // A lack of descriptors says nothing about the uplink.
         let dialer = dialer.with_new_port().unwrap_or(dialer);

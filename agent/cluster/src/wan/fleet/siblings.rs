@@ -80,6 +80,7 @@ impl Fleet {
     /// Tracks the connections, reports and values of another server of this datacenter until the connection to that server
     /// ends. A server that runs version 0.6 ends the stream at once.
     pub(super) async fn track_sibling(self: Arc<Self>, sibling: Uplink) {
+        self.releases.add_sibling(&sibling);
         let reports = async {
             let _ = tokio::join!(self.receive_sibling_reports(&sibling), self.receive_sibling_values(&sibling));
             std::future::pending().await
@@ -177,6 +178,9 @@ impl Fleet {
             }
             SiblingRequest::Reports => self.share_reports(&mut stream).await,
             SiblingRequest::Values => self.share_values(&mut stream).await,
+            SiblingRequest::ReleaseChunk(chunk, scope) => {
+                Box::pin(self.send_release_chunk_to_sibling(chunk, scope, stream)).await
+            }
             SiblingRequest::RefreshReport(site) => {
                 let stored = self.request_report(&site).await;
                 write(&mut stream, &stored, &stored.as_ref().map(|stored| stored.trailer()).unwrap_or_default()).await

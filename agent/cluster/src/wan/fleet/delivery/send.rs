@@ -4,6 +4,7 @@ use std::io;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use agent_core::fleet::blob::BlobRef;
 use agent_core::fleet::delivery::{BundleVersion, ChunkId, FETCH_BYTES_MAX, FETCH_CHUNKS_MAX, Terms, Update};
 use agent_core::fleet::desired::RevisionId;
 use agent_core::fleet::rollout::Targets;
@@ -135,6 +136,21 @@ impl Fleet {
             }
         }
         Some(data)
+    }
+
+    /// Whether a release in the site's own bundle lists a file. The stable revision counts too, because the site still
+    /// runs it while delivery is on hold, or while its target waits or is rejected.
+    pub(in crate::wan::fleet) async fn is_release_file_of_site(&self, site: &str, blob: &BlobRef) -> bool {
+        let (state, bundles) = (self.deps.store.snapshot(), &self.delivery.bundles);
+        let Some(record) = self.site(site) else { return false };
+        let stable = state.rollout_head().map(|head| head.stable);
+        for revision in bundles.target_revision(&state, site).into_iter().chain(stable) {
+            let source = bundles.load_bundle_source(&state, revision, site, record.clone()).await;
+            if source.is_some_and(|source| state.bundle_downloads(&source.bundle(site).bundle.items).contains(blob)) {
+                return true;
+            }
+        }
+        false
     }
 }
 

@@ -1,0 +1,65 @@
+//! Tests the path from a site's server to the hub, and asks whether a revision is stable. Nothing here uses the disk.
+
+use std::io;
+use std::time::Duration;
+
+use agent_core::fleet::desired::RevisionId;
+use agent_core::fleet::release::HubContact;
+use agent_core::fleet::release::transfer::{ReleaseRequest, Stability};
+use agent_core::fleet::trailer;
+use agent_core::fleet::wire::SiteRequest;
+use agent_raft::ReadMode;
+use tokio::time::timeout;
+
+use crate::wan::exchange::{read_up_to, write};
+use crate::wan::fleet::Fleet;
+
+/// The timeout for the hub's response. It ends before a client agent gives up on its server.
+const CONTACT_TIMEOUT: Duration = Duration::from_secs(9);
+
+/// How long a test waits for a connection that is being opened, as after an election.
+const ROUTE_WAIT: Duration = Duration::from_secs(2);
+
+const TEST_CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long a hub server may take to confirm that its state is current.
+const BARRIER_TIMEOUT: Duration = Duration::from_secs(3);
+
+const REPLY_BYTES_MAX: usize = 1024;
+
+impl Fleet {
+    /// At a site: asks the hub whether `revision` is stable. Returns `None` if the hub does not respond. With
+    /// `opens_connection`, a server that does not hold the site's connection also opens a test connection.
+    pub async fn contact_hub(&self, revision: RevisionId, opens_connection: bool) -> Option<HubContact> {
+        let hub = self.release_hub()?;
+        let connecting = async {
+            let is_needed = opens_connection && self.connections.local_route(&hub).is_none();
+            is_needed && timeout(TEST_CONNECTION_TIMEOUT, Box::pin(self.can_open_connection(&hub))).await == Ok(true)
+        };
+        let (contact, has_connected) =
+            tokio::join!(timeout(CONTACT_TIMEOUT, self.request_stability(&hub, revision)), connecting);
+        let contact = contact.ok()?.inspect_err(|error| tracing::debug!(%error, "the hub did not respond")).ok()?;
+        Some(HubContact { has_own_connection: contact.has_own_connection || has_connected, ..contact })
+    }
+
+    async fn request_stability(&self, hub: &str, revision: RevisionId) -> io::Result<HubContact> {
+        self.wait_for_routes(hub, ROUTE_WAIT).await;
+        let route = self.route_to_hub(hub).ok_or(io::ErrorKind::NotConnected)?;
+        let (mut stream, _) = route.open(hub).await?;
+        let request = trailer::encode(&ReleaseRequest::ReleaseRevision(revision));
+        write(&mut stream, &SiteRequest::Ping, &request).await?;
+        // The response to a ping is encoded as zero bytes, so the whole message is the trailer.
+        let reply = read_up_to(&mut stream, REPLY_BYTES_MAX).await?;
+        let stability: Option<Stability> = trailer::decode(&reply).map_err(io::Error::other)?;
+        Ok(HubContact { is_stable: stability.is_some_and(|it| it.is_stable), has_own_connection: route.is_local })
+    }
+
+    /// At a hub: answers a site's test. A server that cannot confirm its state reports that the revision is not stable.
+    pub(in crate::wan::fleet) async fn revision_stability(&self, revision: RevisionId) -> Stability {
+        let is_final = || self.deps.store.read(|state| state.is_revision_final(revision));
+        let is_stable = is_final()
+            && matches!(timeout(BARRIER_TIMEOUT, self.deps.consensus.barrier(ReadMode::Quorum)).await, Ok(Ok(())))
+            && is_final();
+        Stability { is_stable }
+    }
+}

@@ -1,0 +1,193 @@
+//! Gets the files that this server lacks, one at a time.
+//!
+//! A server first copies what the other servers of its datacenter have, including the partial file of a former leader.
+//! Only the server that holds the site's connection then asks the hub, so each byte crosses the uplink once.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::time::Duration;
+
+use agent_core::digest::Digest;
+use agent_core::fleet::blob::BlobRef;
+use agent_core::fleet::release::transfer::{
+    CHUNK_BYTES, ChunkReply, ChunkRequest, ChunkScope, FetchError, ReleaseRequest,
+};
+use agent_core::fleet::trailer;
+use agent_core::fleet::wire::SiteRequest;
+use agent_uplink::Uplink;
+use bytes::Bytes;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::ChunkResult;
+use crate::wan::exchange::{SiblingRequest, read_up_to, split_message, write};
+use crate::wan::fleet::Fleet;
+use crate::wan::fleet::quota::with_transfer_timeout;
+use crate::wan::fleet::siblings::send_sibling_request;
+
+/// How long a request waits for a transfer. It ends well before a client agent gives up on its server.
+const TRANSFER_WAIT: Duration = Duration::from_secs(4);
+
+/// How long a failed transfer answers requests with its error, so that every waiting node learns of the failure.
+const FAILURE_LIFETIME: Duration = Duration::from_secs(3);
+
+/// The delay before a request is repeated. It is shorter than [`FAILURE_LIFETIME`].
+const REPEAT_DELAY: Duration = Duration::from_millis(500);
+
+const SIBLING_TIMEOUT: Duration = Duration::from_secs(10);
+
+const REPLY_BYTES_MAX: usize = CHUNK_BYTES + 1024;
+
+/// The transfers that are queued or running (`None`), and those that have just failed.
+pub(super) type Transfers = BTreeMap<BlobRef, Option<(Instant, FetchError)>>;
+
+/// A server that may have a file.
+enum Source {
+    Sibling(Uplink, ChunkScope),
+    Hub(Uplink),
+}
+
+impl Source {
+    async fn exchange(&self, request: ChunkRequest) -> io::Result<Bytes> {
+        let mut stream = match self {
+            Source::Sibling(uplink, scope) => {
+                send_sibling_request(uplink, SiblingRequest::ReleaseChunk(request, *scope)).await?
+            }
+            Source::Hub(uplink) => {
+                let mut stream = uplink.open().await.map_err(io::Error::other)?;
+                let encoded = trailer::encode(&ReleaseRequest::ReleaseChunk(request));
+                write(&mut stream, &SiteRequest::Ping, &encoded).await?;
+                stream
+            }
+        };
+        read_up_to(&mut stream, REPLY_BYTES_MAX).await
+    }
+
+    async fn chunk(&self, request: ChunkRequest) -> ChunkResult {
+        let message = match self {
+            Source::Sibling(..) => timeout(SIBLING_TIMEOUT, self.exchange(request)).await.ok().and_then(Result::ok),
+            Source::Hub(_) => with_transfer_timeout(CHUNK_BYTES, self.exchange(request)).await.ok(),
+        };
+        decode_chunk(&message.ok_or(FetchError::Offline)?)
+    }
+}
+
+fn decode_chunk(message: &Bytes) -> ChunkResult {
+    if message.is_empty() {
+        return Err(FetchError::OldHub);
+    }
+    match split_message::<ChunkReply>(message).map_err(|_| FetchError::Offline)? {
+        (Ok(true), data) if data.is_empty() => Err(FetchError::Missing),
+        (Ok(has_data), data) => Ok(has_data.then(|| data.to_vec())),
+        (Err(FetchError::Disk(_)), _) => Err(FetchError::RemoteDisk),
+        (Err(error), _) => Err(error),
+    }
+}
+
+impl Fleet {
+    /// Queues a transfer unless there is one. Returns whether it has completed within [`TRANSFER_WAIT`].
+    pub(super) async fn wait_for_transfer(&self, blob: BlobRef) -> Result<bool, FetchError> {
+        self.releases.transfers.send_modify(|all| {
+            all.retain(|_, failure| failure.as_ref().is_none_or(|(at, _)| at.elapsed() < FAILURE_LIFETIME));
+            all.entry(blob).or_default();
+        });
+        let mut transfers = self.releases.transfers.subscribe();
+        let ended = async {
+            let all = transfers.wait_for(|all| !matches!(all.get(&blob), Some(None))).await.ok()?;
+            all.get(&blob).cloned().flatten()
+        };
+        match timeout(TRANSFER_WAIT, ended).await {
+            Ok(Some((_, error))) => Err(error),
+            Ok(None) => Ok(true),
+            Err(_) => Ok(false),
+        }
+    }
+
+    pub(super) async fn run_release_transfers(&self) {
+        let mut transfers = self.releases.transfers.subscribe();
+        while transfers.changed().await.is_ok() {
+            let next = transfers.borrow().iter().find(|(_, failure)| failure.is_none()).map(|(blob, _)| *blob);
+            let Some(blob) = next else { continue };
+            let result = Box::pin(self.transfer_release_file(blob)).await;
+            if let Err(error @ (FetchError::Disk(_) | FetchError::Damaged | FetchError::Missing)) = &result {
+                tracing::warn!(digest = %blob.digest, %error, "could not get a file of a release");
+            }
+            // This change also starts the next transfer.
+            self.releases.transfers.send_modify(|all| match result {
+                Ok(()) => _ = all.remove(&blob),
+                Err(error) => _ = all.insert(blob, Some((Instant::now(), error))),
+            });
+        }
+    }
+
+    async fn transfer_release_file(&self, blob: BlobRef) -> Result<(), FetchError> {
+        if self.deps.release_files.stored_bytes(blob).await == 0 {
+            self.remove_replaced_release_files().await;
+        }
+        match self.copy_from_all_sources(blob, ChunkScope::Partial).await {
+            // The damage may be in another server's partial file, which no digest has verified.
+            Err(FetchError::Damaged) => self.copy_from_all_sources(blob, ChunkScope::Complete).await,
+            result => result,
+        }
+    }
+
+    /// At a site: deletes the files of earlier releases. This happens only when the download of another release starts,
+    /// so that a rollout that is undone and repeated resumes its download.
+    async fn remove_replaced_release_files(&self) {
+        let kept: Option<BTreeSet<Digest>> = self.deps.store.read(|state| {
+            state.applied_bundle_record().filter(|applied| !applied.is_undo)?;
+            Some(state.assigned_downloads().iter().map(|blob| blob.digest).collect())
+        });
+        if let Some(kept) = kept.filter(|kept| !kept.is_empty()) {
+            self.deps.release_files.remove(move |digest| !kept.contains(digest)).await;
+        }
+    }
+
+    async fn copy_from_all_sources(&self, blob: BlobRef, scope: ChunkScope) -> Result<(), FetchError> {
+        if self.deps.release_files.append(blob, 0, Vec::new()).await? == blob.size {
+            return Ok(());
+        }
+        let siblings = self.releases.siblings.lock().clone();
+        for sibling in siblings.into_iter().filter(|sibling| !sibling.has_ended()) {
+            let result = self.copy_from(&Source::Sibling(sibling, scope), blob).await;
+            if matches!(result, Ok(()) | Err(FetchError::Disk(_) | FetchError::Damaged)) {
+                return result;
+            }
+        }
+        let hub = self.release_hub().ok_or(FetchError::Missing)?;
+        let source = match self.route_to_hub(&hub).ok_or(FetchError::Offline)? {
+            route if route.is_local => Source::Hub(route.uplink),
+            route => Source::Sibling(route.uplink, ChunkScope::Hub),
+        };
+        self.copy_from(&source, blob).await
+    }
+
+    /// Appends a source's chunks until the file is complete.
+    async fn copy_from(&self, source: &Source, blob: BlobRef) -> Result<(), FetchError> {
+        let files = &self.deps.release_files;
+        let mut offset = files.append(blob, 0, Vec::new()).await?;
+        while offset < blob.size {
+            match source.chunk(ChunkRequest { blob, offset }).await? {
+                Some(data) => offset = files.append(blob, offset, data).await?,
+                None => sleep(REPEAT_DELAY).await,
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_empty_reply_identifies_an_old_hub_and_no_text_of_a_remote_error_is_kept() {
+        let decode = |reply: ChunkReply, data: &[u8]| {
+            decode_chunk(&Bytes::from([&postcard::to_allocvec(&reply).unwrap()[..], data].concat()))
+        };
+        assert_eq!(decode_chunk(&Bytes::new()), Err(FetchError::OldHub));
+        assert_eq!(decode(Ok(true), b"data"), Ok(Some(b"data".to_vec())));
+        assert_eq!(decode(Ok(false), b""), Ok(None));
+        assert_eq!(decode(Ok(true), b""), Err(FetchError::Missing));
+        assert_eq!(decode(Err(FetchError::Disk("\x1b".into())), b""), Err(FetchError::RemoteDisk));
+    }
+}

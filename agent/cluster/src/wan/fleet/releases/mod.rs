@@ -1,0 +1,169 @@
+//! Carries the files of releases between servers. The rules are in [`agent_core::fleet::release::transfer`].
+//!
+//! ```text
+//! mod.rs        serves chunks to nodes, to the other servers and to sites
+//! fetch.rs      the task that gets missing files from the other servers, and then from the hub
+//! retention.rs  a hub server deletes unused files
+//! contact.rs    a node's test of its path to the hub
+//! ```
+//!
+//! A server serves nodes and sites only from its own complete files. A request for a missing file queues a transfer and
+//! waits briefly, so a slow uplink neither holds a request open nor loses the transfer when a node gives up.
+
+mod contact;
+mod fetch;
+mod retention;
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_core::fleet::blob::BlobRef;
+use agent_core::fleet::release::transfer::{ChunkReply, ChunkRequest, ChunkScope, FetchError, Retention};
+use agent_runtime::env::Stream;
+use agent_uplink::Uplink;
+use parking_lot::Mutex;
+use tokio::sync::{Semaphore, watch};
+use tokio::time::timeout;
+
+use super::Fleet;
+use super::connections::Route;
+use super::quota::with_transfer_timeout;
+use crate::wan::exchange::write;
+
+/// The maximum number of chunks that a hub server is sending to its sites. Chunks have their own limit, so that a
+/// rollout over slow uplinks cannot use up the buffers of other requests.
+const CHUNKS_IN_FLIGHT_MAX: usize = 128;
+
+/// How long a site's request waits for its turn, before the site is told to repeat it.
+const TURN_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// A chunk, or `None` while the server is still getting the file.
+type ChunkResult = Result<Option<Vec<u8>>, FetchError>;
+
+/// One server's state for the files of releases.
+pub(super) struct Releases {
+    /// The connections to the other servers of this datacenter.
+    siblings: Mutex<Vec<Uplink>>,
+    transfers: watch::Sender<fetch::Transfers>,
+    chunks_in_flight: Semaphore,
+    retention: Mutex<Retention>,
+}
+
+impl Default for Releases {
+    fn default() -> Releases {
+        Releases {
+            siblings: Mutex::default(),
+            transfers: watch::Sender::default(),
+            chunks_in_flight: Semaphore::new(CHUNKS_IN_FLIGHT_MAX),
+            retention: Mutex::default(),
+        }
+    }
+}
+
+impl Releases {
+    /// Records a connection to another server of this datacenter.
+    pub fn add_sibling(&self, sibling: &Uplink) {
+        let mut siblings = self.siblings.lock();
+        siblings.retain(|known| !known.has_ended());
+        siblings.push(sibling.clone());
+    }
+}
+
+async fn write_chunk(stream: &mut Box<dyn Stream>, chunk: ChunkResult) -> io::Result<()> {
+    let reply: ChunkReply = chunk.as_ref().map(Option::is_some).map_err(FetchError::clone);
+    let data = chunk.ok().flatten().unwrap_or_default();
+    with_transfer_timeout(data.len(), write(stream, &reply, &data)).await
+}
+
+impl Fleet {
+    /// Gets missing files, and deletes a hub's unused files. Runs until the future is dropped.
+    pub async fn maintain_release_files(self: Arc<Self>) {
+        tokio::join!(self.run_release_transfers(), self.expire_release_files());
+    }
+
+    /// At a site: returns a chunk of an assigned file, or `None` while this server is still getting the file.
+    ///
+    /// # Errors
+    /// [`FetchError`].
+    pub async fn release_chunk(&self, request: ChunkRequest) -> Result<Option<Vec<u8>>, FetchError> {
+        self.require_assigned(request.blob).await?;
+        self.read_or_fetch(request).await
+    }
+
+    /// At a site: gets an assigned file into this server's store. Returns false if that takes more than a few seconds,
+    /// in which case the transfer continues.
+    ///
+    /// # Errors
+    /// [`FetchError`].
+    pub async fn fetch_release_file(&self, blob: BlobRef) -> Result<bool, FetchError> {
+        self.require_assigned(blob).await?;
+        self.wait_for_transfer(blob).await
+    }
+
+    async fn require_assigned(&self, blob: BlobRef) -> Result<(), FetchError> {
+        let is_assigned = || self.deps.store.read(|state| state.assigned_downloads().contains(&blob));
+        // The node may have learned of the release from a server that is ahead of this one.
+        if is_assigned() || self.server().barrier().await.is_ok() && is_assigned() {
+            return Ok(());
+        }
+        Err(FetchError::NotAssigned)
+    }
+
+    async fn read_or_fetch(&self, ChunkRequest { blob, offset }: ChunkRequest) -> ChunkResult {
+        let files = &self.deps.release_files;
+        let chunk = files.read(blob, offset, false).await?;
+        if chunk.is_some() || !self.wait_for_transfer(blob).await? {
+            return Ok(chunk);
+        }
+        Ok(files.read(blob, offset, false).await?)
+    }
+
+    /// The hub that assigns releases to this site.
+    fn release_hub(&self) -> Option<String> {
+        self.desired_state_hub().or_else(|| self.hubs().into_iter().next())
+    }
+
+    /// This server's own connection to a hub, or else the route through the site's leader.
+    fn route_to_hub(&self, hub: &str) -> Option<Route> {
+        self.connections.local_route(hub).or_else(|| self.connections.routes(hub).into_iter().next())
+    }
+
+    /// Sends a chunk to another server of this datacenter.
+    pub(super) async fn send_release_chunk_to_sibling(
+        &self,
+        request: ChunkRequest,
+        scope: ChunkScope,
+        mut stream: Box<dyn Stream>,
+    ) -> io::Result<()> {
+        let chunk = match scope {
+            ChunkScope::Complete | ChunkScope::Partial => {
+                let read = self.deps.release_files.read(request.blob, request.offset, scope == ChunkScope::Partial);
+                read.await.map_err(FetchError::from).and_then(|chunk| chunk.map(Some).ok_or(FetchError::Missing))
+            }
+            // Two former leaders would otherwise wait for each other.
+            ChunkScope::Hub if self.release_hub().and_then(|hub| self.connections.local_route(&hub)).is_none() => {
+                Err(FetchError::Offline)
+            }
+            ChunkScope::Hub => self.release_chunk(request).await,
+        };
+        write_chunk(&mut stream, chunk).await
+    }
+
+    /// At a hub: sends a chunk to a site, if one of the site's own releases lists the file.
+    pub(super) async fn send_release_chunk_to_site(
+        &self,
+        site: &str,
+        request: ChunkRequest,
+        mut stream: Box<dyn Stream>,
+    ) -> io::Result<()> {
+        if !self.is_release_file_of_site(site, &request.blob).await {
+            return write_chunk(&mut stream, Err(FetchError::NotAssigned)).await;
+        }
+        let Ok(_turn) = timeout(TURN_TIMEOUT, self.releases.chunks_in_flight.acquire()).await else {
+            return write_chunk(&mut stream, Ok(None)).await;
+        };
+        let chunk = self.read_or_fetch(request).await;
+        write_chunk(&mut stream, chunk).await
+    }
+}

@@ -1,0 +1,61 @@
+//! A hub server deletes the release files that no revision of interest lists. It sleeps while all files are in use.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use agent_core::digest::Digest;
+use agent_core::fleet::rollout::Targets;
+use agent_core::state::tables::Collection;
+use agent_core::watch::Topic;
+use tokio::task::spawn_blocking;
+use tokio::time::{sleep, sleep_until};
+
+use crate::wan::fleet::Fleet;
+
+/// The delay that combines the changes of an apply into one sweep.
+const SWEEP_DELAY: Duration = Duration::from_secs(60);
+
+impl Fleet {
+    /// Restarts the grace period of a file that an apply needs.
+    pub fn renew_release_file(&self, digest: &Digest) {
+        self.releases.retention.lock().renew(digest, self.env.now());
+    }
+
+    pub(super) async fn expire_release_files(&self) {
+        let mut files = self.deps.release_files.watch_use();
+        if files.wait_for(|is_used| *is_used).await.is_err() {
+            return;
+        }
+        let mut changed = self.deps.store.watch(&[Targets::topic(), Topic::documents(Collection::Revision)]);
+        loop {
+            sleep(SWEEP_DELAY).await;
+            let unused = self.unused_release_files().await.unwrap_or_default();
+            let expired = self.releases.retention.lock().expire(&unused, self.env.now());
+            self.deps.release_files.remove(move |digest| expired.contains(digest)).await;
+            let deadline = self.releases.retention.lock().deadline();
+            let due = async {
+                match deadline {
+                    Some(at) => sleep_until(self.env.deadline(at)).await,
+                    None => std::future::pending().await,
+                }
+            };
+            tokio::select! {
+                biased;
+                () = &mut changed => {}
+                Ok(()) = files.changed() => {}
+                () = due => {}
+            }
+        }
+    }
+
+    /// `None` at a site, and if the files or revisions cannot be read.
+    async fn unused_release_files(&self) -> Option<BTreeSet<Digest>> {
+        if self.release_hub().is_some() {
+            return None;
+        }
+        let stored = self.deps.release_files.digests().await.ok()?;
+        let state = self.deps.store.snapshot();
+        let retained = spawn_blocking(move || state.retained_downloads()).await.ok()??;
+        Some(&stored - &retained)
+    }
+}

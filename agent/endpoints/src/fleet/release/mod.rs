@@ -1,0 +1,46 @@
+//! The files of releases, and a node's test of its path to the hub.
+//!
+//! ```text
+//! upload.rs  `fleet apply` stores a file on a quorum of the hub's servers
+//! serve.rs   a site's servers answer their client agents
+//! node.rs    the operations that a node's updater calls
+//! ```
+//!
+//! The transfers between servers are in `agent_cluster::wan::fleet`.
+
+mod node;
+mod serve;
+mod upload;
+
+use agent_core::digest::Digest;
+use agent_core::fleet::blob::BlobRef;
+use agent_core::fleet::release::FILE_BYTES_MAX;
+use agent_core::fleet::release::transfer::ChunkRequest;
+use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::{ApiError, Request};
+
+pub use node::{DownloadError, contact_hub, discard, download, stored_bytes};
+
+use crate::routes::{Route, ServingLocation, route};
+
+pub(crate) const ROUTES: &[Route] = &[
+    route!(PUT "/v1/fleet/release-file/" => upload::upload)
+        .needs(Access::Write, Resource::Fleet)
+        .with_serving_location(ServingLocation::Ours),
+    route!(GET "/v1/internal/release-file/" => serve::read_chunk).with_serving_location(ServingLocation::Ours),
+    route!(GET "/v1/internal/hub-contact/" => serve::test_hub).with_serving_location(ServingLocation::Ours),
+];
+
+/// The path below which client agents read chunks.
+pub(crate) const CHUNK_PATH: &str = "/v1/internal/release-file/";
+
+/// Decodes a digest, and the parameters `size` and `offset`.
+fn parse_chunk_request(request: &Request, digest: &str) -> Result<ChunkRequest, ApiError> {
+    let number = |name: &str, max: u64| {
+        let number = request.parameter(name).and_then(|text| text.parse::<u64>().ok()).filter(|number| *number <= max);
+        number.ok_or_else(|| ApiError::bad_request(format!("the ?{name}= parameter must be 0 to {max}")))
+    };
+    let size = number("size", FILE_BYTES_MAX)?;
+    let digest = Digest::parse(digest).map_err(ApiError::bad_request)?;
+    Ok(ChunkRequest { blob: BlobRef { digest, size }, offset: number("offset", size)? })
+}
