@@ -74,6 +74,7 @@ mod pool;
 mod power_cut;
 mod recover;
 mod release_commands;
+mod release_files;
 mod restrictions;
 mod rollout;
 mod rollout_gates;

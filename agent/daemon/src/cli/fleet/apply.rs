@@ -23,7 +23,7 @@ use super::encoding::encoding_warnings;
 use super::hub::HubClient;
 use super::plan::Report;
 use super::rejections::rejection_warnings;
-use super::{format_site_list, invalid_directory_failure, load, warn};
+use super::{format_site_list, invalid_directory_failure, load, releases, warn};
 
 /// The exit code of `-detailed-exitcode` if there are changes.
 const EXIT_CODE_HAS_CHANGES: u8 = 2;
@@ -63,13 +63,22 @@ pub fn apply(run: &mut Invocation) -> Result<(), Failure> {
     };
     request.check().map_err(|reason| Failure::new(format!("Invalid options: {reason}")))?;
     if let Some(text) = active_rollout_message(&status).filter(|_| !store_only) {
+        // The rollout may be waiting for release files that the hub has lost.
+        if let Some(rollout) = status.rollout.as_ref().filter(|_| !directory.release_files().is_empty())
+            && hub.revision(rollout.to)?.assignments == directory.revision.assignments
+        {
+            releases::upload_files(run, &hub, &directory)?;
+        }
         return Err(Failure::new(format!("Cannot apply the directory: {text}")));
     }
     let ends_hold = warn_if_on_hold(run, &hub, &directory)? && !store_only;
     if ends_hold && !options.stages.is_empty() {
         return Err(Failure::new(format!("Cannot apply the directory in stages: {}", RolloutError::OnHold)));
     }
-    if !validate_and_print_plan(run, &hub, &directory, request.base)? {
+    let has_changes = validate_and_print_plan(run, &hub, &directory, request.base)?;
+    // Snapshots do not contain release files, so a restored hub needs them even if nothing has changed.
+    releases::upload_files(run, &hub, &directory)?;
+    if !has_changes {
         return if ends_hold { hold::confirm(run, request.base) } else { Ok(()) };
     }
     let content =
@@ -171,6 +180,9 @@ fn validate_and_print_plan(
         return Err(invalid_directory_failure(&errors));
     }
     warn_about_unmatched_blocks(run, directory, &sites);
+    if let Some(warning) = releases::old_sites_warning(hub, directory, &sites)? {
+        warn(run, warning);
+    }
     let rejections = rejection_warnings(directory, &sites, &hub.site_limits()?);
     let warn_about_rejections =
         |run: &mut Invocation| print_first_warnings(run, &rejections, "reasons in total would cause a rejection");

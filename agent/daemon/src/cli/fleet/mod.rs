@@ -9,6 +9,7 @@ mod encoding;
 mod hub;
 mod plan;
 mod rejections;
+mod releases;
 mod show;
 
 use std::collections::BTreeSet;

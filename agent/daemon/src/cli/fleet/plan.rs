@@ -7,11 +7,13 @@ use agent_core::fleet::desired::check::Sites;
 use agent_core::fleet::desired::placeholder::SiteValues;
 use agent_core::fleet::desired::plan::{AffectedSites, Change, Plan, changed_assignments};
 use agent_core::fleet::desired::{Assignment, ItemKind, Revision, Tier};
+use agent_core::fleet::release::KEY_PREFIX as RELEASE_KEY_PREFIX;
+use agent_core::fleet::release::transfer::part_of_item;
 use agent_core::fleet::values::selection::KEY_PREFIX as VALUES_KEY_PREFIX;
 
 use super::directory::Directory;
 use super::hub::HubClient;
-use super::{diff, format_count, printable};
+use super::{diff, format_count, printable, releases};
 
 /// The size limit for showing a diff, in bytes. Larger content is shown only by its size and digest.
 const DIFF_BYTES_MAX: u64 = 32 << 10;
@@ -46,7 +48,8 @@ impl<'a> Report<'a> {
         for (change, audience) in &changes {
             let (sign, kind) = (change_symbol(change), change.kind.name());
             run.print_line(&printable(&format!("{sign} {kind} {} ({})", change.name, format_affected_sites(audience))));
-            if (change.kind, sign) == (ItemKind::Prefix, '+') && change.name != VALUES_KEY_PREFIX {
+            let is_own_prefix = [VALUES_KEY_PREFIX, RELEASE_KEY_PREFIX].contains(&change.name.as_str());
+            if (change.kind, sign) == (ItemKind::Prefix, '+') && !is_own_prefix {
                 run.print_line(
                     "    Warning: the sites delete their own keys below this prefix. An undo cannot restore them.",
                 );
@@ -105,6 +108,11 @@ impl<'a> Report<'a> {
             return Ok(vec![diff::CONCEALED_PLACEHOLDER.to_owned()]);
         }
         let summary = vec![format!("({} bytes, {})", new.size, new.digest)];
+        if let Some(part) = part_of_item(change.kind, &change.name) {
+            let old = change.old.map(|old| self.hub.content(&old)).transpose()?.flatten();
+            let lines = self.directory.content(&new).and_then(|new| releases::summary_lines(part, old.as_deref(), new));
+            return Ok(lines.unwrap_or(summary));
+        }
         if change.kind == ItemKind::PluginFile || change.old.iter().chain([&new]).any(|it| it.size > DIFF_BYTES_MAX) {
             return Ok(summary);
         }

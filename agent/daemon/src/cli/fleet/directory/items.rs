@@ -9,6 +9,7 @@ use agent_core::fleet::desired::limits::{REVISION_BYTES_MAX, item_bytes_max};
 use agent_core::fleet::desired::placeholder::{Pattern, PatternError, mentions_placeholder};
 use agent_core::fleet::desired::{Definition, ItemKind, PolicyItem, check_item};
 use agent_core::fleet::is_valid_name;
+use agent_core::fleet::release::KEY_PREFIX as RELEASE_KEY_PREFIX;
 use agent_core::fleet::values::selection::KEY_PREFIX as VALUES_KEY_PREFIX;
 use agent_core::plugin::release::store_name;
 use agent_endpoints::fleet::content::{self, TEMPLATE_NAME};
@@ -16,6 +17,7 @@ use agent_wasm::Host;
 use serde::Serialize;
 
 use super::Location;
+use super::releases::{Release, Releases, is_release_file, release_paths};
 use super::scripts::ScriptReader;
 use super::syntax::{Block, LineError, error, labeled_blocks, list_elements, unknown_field_error};
 use super::tree::Tree;
@@ -31,6 +33,7 @@ pub(super) struct Contents {
     bytes: u64,
     /// The plugin file and its release, cached by path, so that many blocks can name the same large plugin.
     plugins: BTreeMap<String, (SignedBlob, Option<SignedBlob>)>,
+    pub(super) releases: Releases,
 }
 
 impl Contents {
@@ -111,12 +114,16 @@ impl<'a> AssignmentDraft<'a> {
             "keys" => self.read_labeled(node, "keys", AssignmentDraft::read_keys_block),
             "policy" => self.read_labeled(node, "policy", AssignmentDraft::read_policy_block),
             "values" => self.read_labeled(node, "values", AssignmentDraft::read_values_block),
+            "release" => {
+                let result = self.read_release_field(node);
+                self.errors.extend(result.err());
+            }
             "plugin" | "plugins" => self.read_labeled(node, "plugin", AssignmentDraft::read_plugin_block),
             "service" | "services" => self.read_definitions(node, ItemKind::Service),
             "check" | "checks" => self.read_definitions(node, ItemKind::Check),
             "template" | "templates" => self.read_definitions(node, ItemKind::Template),
             _ => {
-                let known = "keys, plugin, policy, service, check, template, values or expand, or in an assignment sites or override";
+                let known = "keys, plugin, policy, service, check, template, values, release or expand, or in an assignment sites or override";
                 self.errors.push(unknown_field_error(name, &node, known));
             }
         }
@@ -192,12 +199,19 @@ impl<'a> AssignmentDraft<'a> {
         let empty = self.contents.add(Vec::new());
         self.insert(ItemKind::Prefix, prefix, empty, line)?;
         self.sensitive.extend(is_sensitive.then(|| prefix.to_owned()));
+        if prefix == RELEASE_KEY_PREFIX {
+            let warning = "nodes read these keys as releases, but their files are not uploaded: use the release field";
+            self.warnings.push(error(line, warning));
+        }
         if let Some((line, directory)) = source {
             if directory.is_empty() {
                 return Err(error(line, "source must name a directory"));
             }
             for file in self.tree.list(&directory, None).map_err(|reason| error(line, reason))? {
                 let path = format!("{}/{file}", directory.trim_end_matches('/'));
+                if is_release_file(self.tree, &path) {
+                    return Err(error(line, format!("{path} belongs to a release: move the release out of source")));
+                }
                 self.add_key_item(
                     &format!("{prefix}{file}"),
                     self.tree.read(&path, item_bytes_max(ItemKind::Key)),
@@ -231,6 +245,24 @@ impl<'a> AssignmentDraft<'a> {
         let empty = self.contents.add(Vec::new());
         self.items.entry((ItemKind::Prefix, VALUES_KEY_PREFIX.to_owned())).or_insert((empty, line));
         self.insert_content(ItemKind::Key, &format!("{VALUES_KEY_PREFIX}{name}"), content, line)
+    }
+
+    /// Stores a release as one key for each of its parts. The text is signed, so placeholders are not expanded.
+    fn read_release_field(&mut self, node: Node) -> Result<(), LineError> {
+        let (line, empty) = (node.line, self.contents.add(Vec::new()));
+        for path in release_paths(node)? {
+            let failed = |reason: String| error(line, format!("release {path:?}: {reason}"));
+            let Release { text, parts } = self.contents.releases.read(self.tree, &path).map_err(failed)?;
+            let content = self.contents.add(text);
+            self.items.entry((ItemKind::Prefix, RELEASE_KEY_PREFIX.to_owned())).or_insert((empty, line));
+            for part in parts {
+                if self.items.contains_key(&(ItemKind::Key, part.key().to_owned())) {
+                    return Err(failed(format!("the block already has a release for the {}", part.description())));
+                }
+                self.insert(ItemKind::Key, part.key(), content, line)?;
+            }
+        }
+        Ok(())
     }
 
     fn read_policy_block(&mut self, name: &str, mut block: Block) -> Result<(), LineError> {

@@ -4,6 +4,7 @@
 //! after an error, so that one run reports an error for every invalid block.
 
 mod items;
+mod releases;
 mod scripts;
 mod syntax;
 #[cfg(test)]
@@ -13,7 +14,7 @@ mod values;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use agent_compat::hcl::outline::{self, Node};
 use agent_compat::hcl::{ParseError, SIZE_BYTES_MAX};
@@ -120,6 +121,11 @@ impl Directory {
         self.contents.get(blob)
     }
 
+    /// The downloads of the assigned releases.
+    pub fn release_files(&self) -> &BTreeMap<BlobRef, PathBuf> {
+        &self.contents.releases.files
+    }
+
     /// Returns an error for each conflict, exceeded limit or missing value that the revision would cause at `sites`.
     pub fn check(&self, sites: &Sites) -> Vec<Diagnostic> {
         let diagnose = |Violation { assignment, item, other, message }| {
@@ -189,7 +195,7 @@ impl Reader {
     fn read_file(&mut self, tree: &Tree, path: &str) {
         let parse = match path.rsplit_once('.').map(|(_, extension)| extension.to_ascii_lowercase()).as_deref() {
             Some("hcl") => outline::parse,
-            Some("json") => outline::from_json,
+            Some("json") if !releases::is_release_file(tree, path) => outline::from_json,
             _ => return,
         };
         let file = Location { file: tree.display(path), line: 0 };

@@ -5,6 +5,7 @@ use std::os::unix::fs::symlink;
 
 use agent_core::digest::Digest;
 use agent_core::fleet::Labels;
+use agent_core::fleet::release::{Manifest, Part, SignedRelease};
 use agent_core::plugin::release::Release;
 use agent_core::plugin::signature::SigningKey;
 use agent_endpoints::fleet::content::check_revision;
@@ -12,6 +13,7 @@ use agent_local::plugin::trust::format_sig_file;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
+use super::super::releases::tests::sample_manifest;
 use super::*;
 
 /// An empty component.
@@ -288,5 +290,64 @@ fn a_template_can_render_a_token_only_for_a_policy_that_is_named_and_defined() {
         );
         let errors = load_errors(&temp_dir_with_files(&[("fleet.hcl", fleet.as_bytes())])).concat();
         assert!(expected.map_or(errors.is_empty(), |part| errors.contains(part)), "{action}: {errors}");
+    }
+}
+
+/// Writes a release with the files of `sample_manifest`, and returns its text.
+fn write_release(root: &TempDir, name: &str, manifest: &Manifest, keys: &[SigningKey]) -> String {
+    let (directory, text) = (root.path().join(name), SignedRelease::sign(manifest, keys).unwrap());
+    fs::create_dir_all(directory.join("files")).unwrap();
+    fs::write(directory.join("release.json"), &text).unwrap();
+    for content in ["whole binary", "delta", "fragment"] {
+        fs::write(directory.join("files").join(Digest::of(content.as_bytes()).hex()), content).unwrap();
+    }
+    text
+}
+
+#[test]
+fn a_release_field_yields_a_key_for_each_part_and_other_releases_are_ignored() {
+    let fleet = br#"
+        assignment "all" { release = "releases/0.8.1" }
+        site "shop" { release = ["binary", "fragment/"] }"#;
+    let (root, keys) = (temp_dir_with_files(&[("fleet.hcl", fleet)]), [SigningKey::from_seed(&[1; 32]).0]);
+    let both = write_release(&root, "releases/0.8.1", &sample_manifest(1), &keys);
+    let binary = write_release(&root, "binary", &Manifest { config: None, ..sample_manifest(2) }, &keys);
+    let fragment = write_release(&root, "fragment", &Manifest { builds: BTreeMap::new(), ..sample_manifest(3) }, &keys);
+    write_release(&root, "releases/unused", &sample_manifest(4), &[]);
+
+    let directory = load(&root);
+
+    let texts = |site| Part::ALL.map(|part| site_item_content(&directory, site, ItemKind::Key, part.key()));
+    assert_eq!(texts("other"), [both.as_bytes(), both.as_bytes()]);
+    assert_eq!(texts("shop"), [binary.as_bytes(), fragment.as_bytes()]);
+    assert_eq!(directory.release_files().len(), 3);
+}
+
+#[test]
+fn an_unsigned_altered_or_incomplete_release_is_an_error() {
+    let (root, keys) = (temp_dir_with_files(&[]), [SigningKey::from_seed(&[1; 32]).0]);
+    let delta = |name: &str| root.path().join(name).join("files").join(Digest::of(b"delta").hex());
+    for name in ["good", "missing", "damaged"] {
+        write_release(&root, name, &sample_manifest(1), &keys);
+    }
+    write_release(&root, "unsigned", &sample_manifest(1), &[]);
+    let text = write_release(&root, "altered", &sample_manifest(1), &keys);
+    fs::write(root.path().join("altered/release.json"), text.replace("0.8.1", "0.8.2")).unwrap();
+    fs::remove_file(delta("missing")).unwrap();
+    fs::write(delta("damaged"), "DELTA").unwrap();
+
+    for (field, expected) in [
+        (r#"release = "unsigned""#, "is not signed"),
+        (r#"release = "altered""#, "was altered after it was signed"),
+        (r#"release = "missing""#, "is missing"),
+        (r#"release = "damaged""#, "does not match its digest"),
+        (r#"release = "../good""#, "must be relative to the root"),
+        (r#"release = ["good", "good"]"#, "already has a release for the agent binary"),
+        ("release = 1", "release must be the path"),
+        (r#"keys "c/" { source = "good" }"#, "belongs to a release"),
+    ] {
+        fs::write(root.path().join("fleet.hcl"), format!("assignment \"all\" {{ {field} }}")).unwrap();
+        let errors = load_errors(&root);
+        assert!(errors.len() == 1 && errors[0].contains(expected), "{field}: {errors:?}");
     }
 }

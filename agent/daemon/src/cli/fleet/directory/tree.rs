@@ -67,12 +67,13 @@ impl Tree {
         Ok(resolved)
     }
 
+    /// The real path of a regular file. Opening a FIFO would block.
+    pub(super) fn regular_file(&self, path: &str) -> Result<PathBuf, String> {
+        Some(self.resolve(path)?).filter(|file| file.is_file()).ok_or_else(|| format!("{path} is not a regular file"))
+    }
+
     pub(super) fn read(&self, path: &str, bytes_max: u64) -> Result<Vec<u8>, String> {
-        let resolved = self.resolve(path)?;
-        // Opening a FIFO would block.
-        if !resolved.is_file() {
-            return Err(format!("{path} is not a regular file"));
-        }
+        let resolved = self.regular_file(path)?;
         let mut bytes = Vec::new();
         File::open(resolved)
             .and_then(|file| file.take(bytes_max + 1).read_to_end(&mut bytes))

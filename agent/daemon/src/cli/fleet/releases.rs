@@ -1,0 +1,146 @@
+//! Describes the releases of a plan, and uploads their files.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+
+use agent_cli::command::{Failure, Invocation};
+use agent_compat::go::io_error;
+use agent_core::fleet::blob::BlobRef;
+use agent_core::fleet::desired::Assignment;
+use agent_core::fleet::desired::check::Sites;
+use agent_core::fleet::release::transfer::{CHUNK_BYTES, part_of_item};
+use agent_core::fleet::release::{Manifest, Part, ReleaseFile, SignedRelease};
+
+use super::directory::Directory;
+use super::hub::HubClient;
+use super::{format_count, format_site_list};
+
+/// How many times the chunks of a file may be sent. An upload starts again when a server has lost or discarded its
+/// copy.
+const UPLOAD_PASSES_MAX: u64 = 3;
+
+fn parse_manifest(content: &[u8]) -> Option<Manifest> {
+    Some(SignedRelease::parse(str::from_utf8(content).ok()?).ok()?.manifest)
+}
+
+/// Summarizes one part of a release, and names the release that it replaces. `None` if `new` is not a release.
+pub fn summary_lines(part: Part, old: Option<&[u8]>, new: &[u8]) -> Option<Vec<String>> {
+    let title = |manifest: &Manifest| format!("release {} (sequence {})", manifest.name, manifest.sequence);
+    let (old, new) = (old.and_then(parse_manifest), parse_manifest(new)?);
+    let replaced = old.as_ref().map(|old| format!(", replacing {}", title(old))).unwrap_or_default();
+    let mut lines = vec![format!("{}{replaced}", title(&new))];
+    match part {
+        Part::Agent => lines.extend(new.builds.iter().map(|(platform, build)| {
+            let files: Vec<&ReleaseFile> = build.plugins.values().chain([&build.binary]).collect();
+            format!("lictor {} for {platform}: {}", new.version, format_download(&files))
+        })),
+        Part::Config => {
+            lines.extend(new.config.iter().map(|file| format!("{}: {}", part.description(), format_download(&[file]))));
+        }
+    }
+    if old.is_some_and(|old| old.sequence >= new.sequence && old != new) {
+        lines.push("Warning: nodes that have confirmed the replaced release reject one that is not newer.".to_owned());
+    }
+    Some(lines)
+}
+
+fn format_download(files: &[&ReleaseFile]) -> String {
+    let bytes = |has_base: bool| -> u64 {
+        files.iter().filter_map(|file| file.smallest_package(|_| has_base)).map(|package| package.blob.size).sum()
+    };
+    match (bytes(false), bytes(true)) {
+        (full, delta) if delta < full => format!("{full} bytes to download, or {delta} as a delta"),
+        (full, _) => format!("{full} bytes to download"),
+    }
+}
+
+/// Returns a warning if the directory assigns a release to sites of version 0.7.
+pub fn old_sites_warning(hub: &HubClient, directory: &Directory, sites: &Sites) -> Result<Option<String>, Failure> {
+    let has_release = |it: &&Assignment| it.items.iter().any(|item| part_of_item(item.kind, &item.name).is_some());
+    let assignments: Vec<&Assignment> = directory.revision.assignments.iter().filter(has_release).collect();
+    if assignments.is_empty() {
+        return Ok(None);
+    }
+    let old = hub.sites_of_version_0_7()?;
+    let is_selected =
+        |name: &&str| sites.get(*name).is_some_and(|labels| assignments.iter().any(|it| it.selects(name, labels)));
+    let selected: BTreeSet<&str> = old.iter().map(String::as_str).filter(is_selected).collect();
+    Ok((!selected.is_empty()).then(|| {
+        format!(
+            "{} would store the release without installing it, because lictor 0.7 cannot update itself: upgrade \
+             those nodes by other means first",
+            format_site_list(&selected)
+        )
+    }))
+}
+
+/// Uploads the release files that the hub's servers lack.
+pub fn upload_files(run: &mut Invocation, hub: &HubClient, directory: &Directory) -> Result<(), Failure> {
+    let mut missing = Vec::new();
+    for (blob, path) in directory.release_files() {
+        let offset = hub.put_release_chunk(blob, 0, Vec::new())?;
+        missing.extend((offset < blob.size).then_some((blob, path, offset)));
+    }
+    if !missing.is_empty() {
+        let bytes: u64 = missing.iter().map(|(blob, _, offset)| blob.size - offset).sum();
+        run.print_line(&format!("Uploading {} ({bytes} bytes)", format_count(missing.len(), "release file")));
+    }
+    missing.into_iter().try_for_each(|(blob, path, offset)| upload_file(hub, blob, path, offset))
+}
+
+fn upload_file(hub: &HubClient, blob: &BlobRef, path: &Path, mut offset: u64) -> Result<(), Failure> {
+    let failure = |cause: &str| Failure::new(format!("Error uploading {}: {cause}", path.display()));
+    let file = File::open(path).map_err(|error| failure(&io_error(&error)))?;
+    for _ in 0..UPLOAD_PASSES_MAX * blob.size.div_ceil(CHUNK_BYTES as u64) {
+        let mut chunk = vec![0; (blob.size - offset).min(CHUNK_BYTES as u64) as usize];
+        file.read_exact_at(&mut chunk, offset).map_err(|error| failure(&io_error(&error)))?;
+        offset = hub.put_release_chunk(blob, offset, chunk)?;
+        if offset >= blob.size {
+            return Ok(());
+        }
+    }
+    Err(failure("the hub keeps discarding the file: check that it has not changed, and run the command again"))
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use std::collections::BTreeMap;
+
+    use agent_core::fleet::release::{Build, Encoding, Package};
+
+    use super::*;
+
+    /// A manifest with the downloads `whole binary`, `delta` and `fragment`.
+    pub fn sample_manifest(sequence: u64) -> Manifest {
+        let package = |content: &[u8], encoding, base| Package { blob: BlobRef::of(content), encoding, base };
+        let file = |packages| ReleaseFile { content: BlobRef::of(b"content"), packages };
+        let delta = package(b"delta", Encoding::Delta, Some(BlobRef::of(b"base")));
+        let binary = file(vec![package(b"whole binary", Encoding::Lzma2, None), delta]);
+        Manifest {
+            name: format!("r{sequence}"),
+            sequence,
+            version: "0.8.1".into(),
+            builds: [("aarch64-edge".to_owned(), Build { binary, plugins: BTreeMap::new() })].into(),
+            config: Some(file(vec![package(b"fragment", Encoding::Lzma2, None)])),
+            ..Manifest::default()
+        }
+    }
+
+    #[test]
+    fn a_plan_summarizes_a_release_and_warns_about_an_older_one() {
+        let [first, second] = [1, 2].map(|it| SignedRelease::sign(&sample_manifest(it), &[]).unwrap().into_bytes());
+        assert_eq!(
+            summary_lines(Part::Agent, Some(&first[..]), &second).unwrap(),
+            [
+                "release r2 (sequence 2), replacing release r1 (sequence 1)",
+                "lictor 0.8.1 for aarch64-edge: 12 bytes to download, or 5 as a delta"
+            ]
+        );
+        let lines = summary_lines(Part::Config, Some(&second[..]), &first).unwrap();
+        assert_eq!(lines[1], "configuration fragment: 8 bytes to download");
+        assert!(lines[2].starts_with("Warning: "));
+        assert_eq!(summary_lines(Part::Agent, None, b"{}"), None);
+    }
+}
