@@ -55,6 +55,8 @@ pub enum Resource<'a> {
     Event(&'a str),
     /// A hub's revisions. Without a `fleet` rule, both the `operator` rule and the `acl` rule must allow the access.
     Fleet,
+    /// Connections to the ports of a hub's sites. Neither another rule nor the default policy grants them.
+    Forward,
     /// A key.
     Key(&'a str),
     /// Every key under a prefix.
@@ -87,6 +89,7 @@ impl<'a> Resource<'a> {
         match self {
             Resource::Acl => (Kind::Acl, ""),
             Resource::Fleet => (Kind::Fleet, ""),
+            Resource::Forward => (Kind::Forward, ""),
             Resource::Rollout => (Kind::Rollout, ""),
             Resource::Keyring => (Kind::Keyring, ""),
             Resource::Mesh => (Kind::Mesh, ""),

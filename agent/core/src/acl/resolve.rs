@@ -162,8 +162,17 @@ fn applies_in_datacenter(named: &[Value], datacenter: &str) -> bool {
 
 /// Returns the rules that allow everything.
 fn management_rules() -> Vec<Rule> {
-    let whole = [Kind::Acl, Kind::Keyring, Kind::Operator, Kind::Mesh, Kind::Peering, Kind::Fleet, Kind::Rollout]
-        .map(|kind| Rule::exact(kind, "", Grant::Write));
+    let whole = [
+        Kind::Acl,
+        Kind::Keyring,
+        Kind::Operator,
+        Kind::Mesh,
+        Kind::Peering,
+        Kind::Fleet,
+        Kind::Rollout,
+        Kind::Forward,
+    ]
+    .map(|kind| Rule::exact(kind, "", Grant::Write));
     let named =
         [Kind::Agent, Kind::Event, Kind::Key, Kind::Node, Kind::Query, Kind::Service, Kind::Intention, Kind::Session];
     whole.into_iter().chain(named.map(|kind| Rule::all(kind, Grant::Write))).collect()
@@ -297,6 +306,8 @@ mod tests {
         read.extend(
             [Kind::Mesh, Kind::Peering, Kind::Fleet, Kind::Rollout].map(|kind| Rule::exact(kind, "", Grant::Write)),
         );
+        // The text stays as in Consul, which has no such rule.
+        read.push(Rule::exact(Kind::Forward, "", Grant::Write));
         assert_eq!(rights, Permissions::new(read, Default::Deny), "what people read is what holds");
         store_acl_record(&mut state, Collection::AclToken, "a", "old", json!({"Type": "management"}));
         let rules = json!({"Type": "client", "Rules": "key \"a\" { policy = \"read\" }"});

@@ -12,7 +12,7 @@ use crate::state::tables::fold_case;
 pub enum Default {
     /// Nothing is allowed.
     Deny,
-    /// Everything is allowed except access to the ACL system.
+    /// Everything is allowed except access to the ACL system, and forwarding the ports of sites.
     Allow,
 }
 

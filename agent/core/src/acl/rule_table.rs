@@ -56,7 +56,7 @@ impl RuleTable {
             None if kind == Kind::Fleet => {
                 self.allows(access, Kind::Operator, "") && self.allows(access, Kind::Acl, "")
             }
-            None => self.default == Default::Allow && kind != Kind::Acl,
+            None => self.default == Default::Allow && !matches!(kind, Kind::Acl | Kind::Forward),
         }
     }
 

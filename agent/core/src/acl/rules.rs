@@ -40,6 +40,8 @@ pub enum Kind {
     Fleet,
     /// Pausing and undoing a hub's rollouts.
     Rollout,
+    /// Forwarding ports of a hub's sites.
+    Forward,
 }
 
 /// Why ACL rules are invalid.
@@ -77,7 +79,14 @@ impl Kind {
     pub fn has_names(self) -> bool {
         !matches!(
             self,
-            Kind::Acl | Kind::Keyring | Kind::Operator | Kind::Mesh | Kind::Peering | Kind::Fleet | Kind::Rollout
+            Kind::Acl
+                | Kind::Keyring
+                | Kind::Operator
+                | Kind::Mesh
+                | Kind::Peering
+                | Kind::Fleet
+                | Kind::Rollout
+                | Kind::Forward
         )
     }
 
@@ -105,7 +114,7 @@ impl Kind {
 }
 
 /// The keyword of each kind.
-const KINDS_BY_KEYWORD: [(&str, Kind); 15] = [
+const KINDS_BY_KEYWORD: [(&str, Kind); 16] = [
     ("acl", Kind::Acl),
     ("keyring", Kind::Keyring),
     ("operator", Kind::Operator),
@@ -121,6 +130,7 @@ const KINDS_BY_KEYWORD: [(&str, Kind); 15] = [
     ("peering", Kind::Peering),
     ("fleet", Kind::Fleet),
     ("rollout", Kind::Rollout),
+    ("forward", Kind::Forward),
 ];
 
 /// The policy of a rule. Among rules for the same resource, the greatest value wins.

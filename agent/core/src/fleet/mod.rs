@@ -16,6 +16,7 @@ pub mod desired;
 pub mod diagnostics;
 pub mod dial;
 pub mod evidence;
+pub mod forward;
 pub mod handshake_limit;
 pub mod history;
 pub mod hub;

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::PinnedCa;
 use super::admission::Rejection;
 use super::delivery::{BundleVersion, ChunkId};
+use super::forward::ForwardRequest;
 use crate::acl::rules::Rule;
 use crate::acl::{Access, Default as DefaultPolicy, Permissions, Resource};
 use crate::digest::Digest;
@@ -141,6 +142,8 @@ pub enum SiteRequest {
     Follow(BundleVersion),
     /// A site requests chunks of the blobs in its desired state.
     Fetch(Vec<ChunkId>),
+    /// A hub asks for a connection to a port at the site. See [`super::forward`].
+    Forward(ForwardRequest),
 }
 
 /// A client's request for another datacenter.

@@ -50,6 +50,7 @@ fn parse_acl_resource<'a>(kind: &str, name: &'a str) -> Option<Resource<'a>> {
         Kind::Agent => Resource::Agent(name),
         Kind::Event => Resource::Event(name),
         Kind::Fleet => Resource::Fleet,
+        Kind::Forward => Resource::Forward,
         Kind::Intention => Resource::Intention(name),
         Kind::Key => Resource::Key(name),
         Kind::Keyring => Resource::Keyring,

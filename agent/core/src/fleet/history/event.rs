@@ -41,6 +41,7 @@ pub enum EventKind {
     ClientJoined,
     ClientApproved,
     ClientRemoved,
+    PortForwarded,
 }
 
 impl EventKind {
@@ -74,6 +75,7 @@ impl EventKind {
             EventKind::ClientJoined => "client agent joined",
             EventKind::ClientApproved => "client agent approved",
             EventKind::ClientRemoved => "client agent removed",
+            EventKind::PortForwarded => "port forwarded",
         }
     }
 }

@@ -3,7 +3,7 @@
 //! Events are documents of [`Collection::Setting`], for two reasons. Version 0.7 reads that collection only by ID. And
 //! a restore keeps the settings of both the backup and the running cluster, so it erases no event.
 //!
-//! The history has three sections, each with its own limit, so that many events of one sort evict no others.
+//! The history has several sections, each with its own limit, so that many events of one sort evict no others.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -36,7 +36,8 @@ struct Section {
 const FLEET: Section = Section { prefix: "fleet-history/fleet/", events_max: 500 };
 const REGISTRY: Section = Section { prefix: "fleet-history/registry/", events_max: 200 };
 const FAILURES: Section = Section { prefix: "fleet-history/failures/", events_max: 200 };
-const SECTIONS: [Section; 3] = [FLEET, REGISTRY, FAILURES];
+const FORWARDS: Section = Section { prefix: "fleet-history/forwards/", events_max: 200 };
+const SECTIONS: [Section; 4] = [FLEET, REGISTRY, FAILURES, FORWARDS];
 
 impl Section {
     fn of(change: &Change) -> Section {
@@ -44,6 +45,7 @@ impl Section {
             EventKind::SiteFailed | EventKind::SiteFailedLate | EventKind::SiteRejected | EventKind::SiteReverted => {
                 FAILURES
             }
+            EventKind::PortForwarded => FORWARDS,
             _ if change.site.is_some() => REGISTRY,
             _ => FLEET,
         }

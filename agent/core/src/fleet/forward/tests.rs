@@ -1,0 +1,103 @@
+//! Tests of the rules for forwarded connections.
+
+use std::sync::Arc;
+
+use agent_gossip::{Profile, Tags};
+
+use super::*;
+use crate::acl::rules::{RuleSyntax, parse};
+
+fn member(name: &str, address: &str, status: Status) -> Member {
+    let profile = Profile {
+        name: name.into(),
+        id: "00000000-0000-0000-0000-000000000001".parse().expect("a node ID"),
+        address: format!("{address}:7301").parse().expect("an address"),
+        tags: Tags::new([("port".to_owned(), "7300".to_owned())].into()).expect("small tags"),
+        revision: 0,
+    };
+    Member { profile: Arc::new(profile), status, incarnation: 0 }
+}
+
+/// Resolves a target on the server `box`, whose API has the port 80.
+fn resolve(listed: &[&str], target: &str) -> Result<String, Refusal> {
+    let members = [
+        member("box", "10.0.0.1", Status::Alive),
+        member("Till-1", "10.0.0.2", Status::Alive),
+        member("till-2", "10.0.0.3", Status::Failed),
+        member("till-3", "10.0.0.2", Status::Left),
+    ];
+    let listed = listed.iter().map(|entry| entry.parse().expect("a pattern")).collect();
+    let policy = ForwardPolicy { listed, agent_ports: vec![80] };
+    let found = policy.resolve(&target.parse().expect("a target"), "box", &members, |address| address.is_loopback())?;
+    Ok(found.iter().map(ToString::to_string).collect::<Vec<_>>().join(" "))
+}
+
+fn request(accessor: &str) -> ForwardRequest {
+    let target = "[::1]:22".parse().expect("a target");
+    ForwardRequest { accessor: accessor.to_owned(), target, requested_time_limit: Duration::MAX }
+}
+
+#[test]
+fn only_listed_targets_are_resolved() {
+    for (target, expected) in [
+        ("box:22", Ok("10.0.0.1:22 127.0.0.1:22 [::1]:22")),
+        ("TILL-1:5900", Ok("10.0.0.2:5900")),
+        ("till-2:22", Ok("10.0.0.3:22")),
+        ("10.0.0.50:80", Ok("10.0.0.50:80")),
+        ("till-3:22", Err(Refusal::AddressReused)),
+        ("localhost:22", Err(Refusal::UnknownNode)),
+        ("box:5900", Err(Refusal::NotListed)),
+        ("unknown:23", Err(Refusal::NotListed)),
+        ("10.0.0.2:22", Err(Refusal::NotListed)),
+        ("10.0.0.51:80", Err(Refusal::NotListed)),
+    ] {
+        assert_eq!(resolve(&["*:22", "till-*:5900", "10.0.0.50:80"], target), expected.map(str::to_owned), "{target}");
+        assert_eq!(resolve(&[], target), Err(Refusal::NotListed), "{target}");
+    }
+}
+
+#[test]
+fn the_ports_of_agents_are_refused_even_if_they_are_listed() {
+    let own = ["box:80", "10.0.0.1:80", "127.0.0.9:80", "[::ffff:127.0.0.1]:80"];
+    let others = ["till-1:80", "10.0.0.2:80", "till-1:7300", "till-1:7301", "till-1:8600", "10.0.0.50:8500"];
+    for target in own.into_iter().chain(others) {
+        assert_eq!(resolve(&[target], target), Err(Refusal::AgentPort), "{target}");
+    }
+}
+
+#[test]
+fn malformed_targets_and_time_limits_are_rejected() {
+    for text in ["", "box", ":22", "box:0", "box:*", "box:65536", "a b:22", "a\n:22", "10.0.0.*:22", "10.0.0.0/8:22"] {
+        assert!(text.parse::<TargetPattern>().is_err(), "{text}");
+    }
+    assert!("*:22".parse::<Target>().is_err());
+    assert_eq!(parse_time_limit("12h"), Ok(TIME_LIMIT_MAX));
+    assert_eq!(["0s", "-1s", "12h1s", "soon"].map(parse_time_limit), [Err(InvalidTimeLimit); 4]);
+}
+
+#[test]
+fn a_site_caps_the_time_limit_of_a_received_request() {
+    let received: ForwardRequest = postcard::from_bytes(&postcard::to_allocvec(&request("id")).unwrap()).unwrap();
+    assert_eq!((received.time_limit(), received), (TIME_LIMIT_MAX, request("id")));
+}
+
+#[test]
+fn a_hub_needs_acls_or_a_grant_in_the_hub_policy() {
+    for (accessor, hub_policy, expected) in [
+        ("id", None, Ok(())),
+        ("", None, Err(Refusal::Unauthenticated)),
+        ("", Some(r#"forward = "write""#), Ok(())),
+        ("id", Some(r#"operator = "write""#), Err(Refusal::HubPolicy)),
+    ] {
+        let rules = hub_policy.map(|text| parse(text, RuleSyntax::Current).unwrap());
+        assert_eq!(request(accessor).authorize(rules.as_deref()), expected, "{accessor:?} {hub_policy:?}");
+    }
+}
+
+#[test]
+fn no_other_rule_and_no_default_policy_grants_forwarding() {
+    let text = r#"acl = "write" operator = "write" fleet = "write" rollout = "write" forward = "read""#;
+    for rules in [Vec::new(), parse(text, RuleSyntax::Current).unwrap()] {
+        assert!(!Permissions::new(rules, DefaultPolicy::Allow).allows(Access::Write, Resource::Forward));
+    }
+}
