@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 pub use agent_api::Call;
 use agent_api::{ChangeStreams, Config, Error, Events, HttpTransport, RawResponse, Transport};
 use agent_compat::go;
-use agent_runtime::env::BoxFuture;
+use agent_runtime::env::{BoxFuture, Stream};
 use agent_template::RemoteSource;
 use bytes::Bytes;
 use serde_json::Value;
@@ -151,6 +151,11 @@ impl Client {
             each(&chunk);
         }
         Ok(())
+    }
+
+    /// Switches a connection to another protocol. See [`HttpTransport::upgrade`].
+    pub(crate) async fn upgrade(&self, call: Call, protocol: &'static str) -> Result<Box<dyn Stream>, Error> {
+        self.reachability.record(self.http.upgrade(call, protocol).await)
     }
 
     /// Subscribes to a read as server-sent events. See [`HttpTransport::events`].

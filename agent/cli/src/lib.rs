@@ -97,6 +97,7 @@ const MODULE_COMMANDS: &[&[Command]] = &[
     rtt::COMMANDS,
     fleet::site::COMMANDS,
     fleet::site_diagnostics::COMMANDS,
+    fleet::site_forward::COMMANDS,
     fleet::site_status::COMMANDS,
     fleet::window::COMMANDS,
     snapshot::COMMANDS,

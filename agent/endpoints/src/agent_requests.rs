@@ -15,6 +15,7 @@ use agent_cluster::rpc::tunnel::TunnelTarget;
 use agent_cluster::rpc::{CatalogRequestHead, DnsHead, HttpHead, RpcHandlers};
 use agent_cluster::wan::{RemoteDnsQuery, RemoteError};
 use agent_core::ca::identity::{Principal, RpcOperation, is_rpc_authorized};
+use agent_core::fleet::forward::ForwardRequest;
 use agent_core::peering::{PeerHandshake, PeerInfo};
 use agent_core::state::Command;
 use agent_core::wan::target::RemoteTarget;
@@ -26,6 +27,7 @@ use agent_runtime::env::{BoxFuture, Stream};
 use agent_runtime::telemetry::{Counter, RequestId};
 use bytes::Bytes;
 
+use crate::fleet::site::forward::{at_hub, at_site};
 use crate::fleet::site::{diagnostics, node_status, node_values};
 use crate::{ServerApi, audit, respond_to_agent};
 
@@ -184,9 +186,16 @@ impl RpcHandlers for AgentRequests {
             let far = match &place {
                 TunnelTarget::Datacenter(name) => RemoteTarget::Datacenter(name),
                 TunnelTarget::Peer(name) => RemoteTarget::Peer(name),
+                TunnelTarget::Forward(order) => {
+                    return Ok(at_hub::serve_client_agent(api, order.clone(), to.token.into_owned()));
+                }
             };
             crate::mesh::proxy::open_outbound_tunnel(&api, far, &to).await
         })
+    }
+
+    fn forward_from_hub(&self, hub: &str, request: ForwardRequest, stream: Box<dyn Stream>) -> BoxFuture<'static, ()> {
+        Box::pin(at_site::serve_hub(Arc::clone(&self.api), hub.to_owned(), request, stream))
     }
 
     fn peer(&self, who: PeerHandshake) -> BoxFuture<'static, Result<String, String>> {

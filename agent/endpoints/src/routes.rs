@@ -207,6 +207,7 @@ const ROUTE_TABLES: &[&[Route]] = &[
     query::ROUTES,
     session::ROUTES,
     crate::fleet::site::ROUTES,
+    crate::fleet::site::forward::ROUTES,
     crate::fleet::window::ROUTES,
     snapshot::ROUTES,
     status::ROUTES,

@@ -6,6 +6,7 @@ pub mod rollout;
 pub(crate) mod site;
 mod site_clients;
 pub(crate) mod site_diagnostics;
+pub(crate) mod site_forward;
 pub(crate) mod site_status;
 mod site_traffic;
 pub(crate) mod window;

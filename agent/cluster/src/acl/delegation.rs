@@ -84,12 +84,32 @@ impl AccessControl {
         secret: &str,
         datacenter: &str,
     ) -> Result<(Caller, UnixMs), UnknownToken> {
+        let Some(token) = self.token_in_datacenter(store, secret, datacenter)? else {
+            return Ok((Caller::default(), 0));
+        };
+        Ok((
+            Caller { limits: vec![RuleSet::from(&token.rights)], accessor: token.accessor, site: None },
+            token.expires_ms,
+        ))
+    }
+
+    /// Resolves a token from this datacenter's state, with the policies that are valid in `datacenter`. Returns `None`
+    /// if ACLs are not enforced here.
+    ///
+    /// # Errors
+    /// The token is unknown, or may not be used over a site connection.
+    pub fn token_in_datacenter(
+        &self,
+        store: &Store,
+        secret: &str,
+        datacenter: &str,
+    ) -> Result<Option<ResolvedToken>, UnknownToken> {
         // A request that arrived over a site connection is not forwarded over another site connection.
         if is_delegated(secret) || self.is_resolved_by_primary(store, secret) {
             return Err(UnknownToken);
         }
         if self.resolve_locally(store, secret)?.is_none() {
-            return Ok((Caller::default(), 0));
+            return Ok(None);
         }
         let state = store.snapshot();
         if Record::by_name(&state, Collection::AclToken, secret)
@@ -98,11 +118,7 @@ impl AccessControl {
             return Err(UnknownToken);
         }
         let scope = TokenScope { datacenter: datacenter.to_owned(), default: self.settings.default };
-        let token = resolve(&state, secret, self.env.clock.wall_ms(), &scope).ok_or(UnknownToken)?;
-        Ok((
-            Caller { limits: vec![RuleSet::from(&token.rights)], accessor: token.accessor, site: None },
-            token.expires_ms,
-        ))
+        resolve(&state, secret, self.env.clock.wall_ms(), &scope).map(Some).ok_or(UnknownToken)
     }
 
     fn delegations(&self) -> MutexGuard<'_, BTreeMap<String, Arc<ResolvedToken>>> {

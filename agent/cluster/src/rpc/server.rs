@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use agent_core::acl::node_token;
 use agent_core::ca::identity::{Principal, RpcOperation, is_rpc_authorized};
+use agent_core::fleet::forward::ForwardRequest;
 use agent_core::peering::{PeerHandshake, PeerInfo};
 use agent_http::message::{ApiError, Response};
 use agent_raft::{Rpc, RpcRejection};
@@ -140,6 +141,16 @@ pub trait RpcHandlers: Send + Sync + 'static {
         _to: ProxyAddress<'_>,
     ) -> BoxFuture<'static, Result<Box<dyn Stream>, String>> {
         Box::pin(std::future::ready(Err("the service mesh is not enabled on this server".to_owned())))
+    }
+
+    /// Serves a hub's request for a connection to a port of this site, until the connection ends.
+    fn forward_from_hub(
+        &self,
+        _hub: &str,
+        _request: ForwardRequest,
+        _stream: Box<dyn Stream>,
+    ) -> BoxFuture<'static, ()> {
+        Box::pin(std::future::ready(()))
     }
 
     /// Accepts a cluster peer whose server has been authenticated by its certificate. Returns the peer's name.

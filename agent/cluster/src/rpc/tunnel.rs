@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use agent_core::fleet::forward::Target;
 use agent_runtime::accept::ConnectionSlot;
 use agent_runtime::env::Stream;
 use agent_tls::{PrefixedStream, VerifiedNames};
@@ -34,13 +35,29 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(12);
 /// The size of the copy buffer in each direction.
 const BUFFER_BYTES: usize = 16 << 10;
 
-/// The remote datacenter or peer of a tunnel.
+/// The destination of a tunnel. Variants are only appended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TunnelTarget {
     /// The datacenter with this name.
     Datacenter(String),
     /// The peer cluster with this name.
     Peer(String),
+    /// A port at a site. Only the token of the [`ProxyAddress`] is used, and the tunnel's data starts with a reply: see
+    /// [`crate::wan::fleet::forward::read_reply`].
+    Forward(ForwardOrder),
+}
+
+/// An HTTP client's request for a connection to a port at a site.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ForwardOrder {
+    /// The name of the site.
+    pub site: String,
+    /// The port at the site.
+    pub target: Target,
+    /// The time after which the connection is closed.
+    pub time_limit: Duration,
+    /// The HTTP client's address; `None` on a Unix socket.
+    pub client: Option<SocketAddr>,
 }
 
 /// A client agent's tunnel request.

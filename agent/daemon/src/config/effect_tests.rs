@@ -72,6 +72,7 @@ pub(crate) fn sample_values(kind: Kind) -> Vec<Value> {
             vec![
                 json!(["x"]),
                 json!(["-x"]),
+                json!(["x:22"]),
                 json!(["10.0.0.0/8"]),
                 json!(["10.1.2.4"]),
                 json!([KEY]),

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, PathBuf};
 
+use agent_core::fleet::forward::TargetPattern;
 use agent_core::fleet::is_valid_name;
 use agent_core::fleet::release::ReleaseKey;
 use agent_core::state::plugin::check_name;
@@ -28,6 +29,8 @@ pub struct FleetLimits {
     pub usable_plugins: BTreeSet<String>,
     /// The locally declared plugins whose file the hub may replace.
     pub replaceable_plugins: BTreeSet<String>,
+    /// The targets of `site forward`.
+    pub forward: Vec<TargetPattern>,
     /// The methods that HTTP checks may use in addition to GET and HEAD.
     pub http_methods: BTreeSet<String>,
     /// Whether services may be mesh proxies or have sidecars.
@@ -59,6 +62,9 @@ pub(super) fn read_fleet_limits(reader: &mut Reader<'_>) -> FleetLimits {
             report("template_directories", &format!("{path:?} must be an absolute path without .., other than /"));
         }
     }
+    let forward = document.list("fleet.forward");
+    let forward = forward.iter().map(|entry| entry.parse::<TargetPattern>()).collect::<Result<Vec<_>, _>>();
+    let forward = forward.inspect_err(|error| report("forward", &error.to_string())).unwrap_or_default();
     let mut plugins = |key: &str| {
         let names = document.list(&format!("fleet.{key}"));
         names.iter().filter_map(|name| check_name(name).err()).for_each(|error| report(key, &error.to_string()));
@@ -81,6 +87,7 @@ pub(super) fn read_fleet_limits(reader: &mut Reader<'_>) -> FleetLimits {
         plugin_allow_block: plugin_allow_blocks.first().and_then(Value::as_object).cloned().unwrap_or_default(),
         usable_plugins,
         replaceable_plugins,
+        forward,
         http_methods: document.list("fleet.http_methods").iter().map(|method| method.to_ascii_uppercase()).collect(),
         allow_proxies: document.bool("fleet.allow_proxies").unwrap_or(false),
         allow_agent_api: document.bool("fleet.allow_agent_api").unwrap_or(false),

@@ -154,6 +154,8 @@ static ROWS: &[Row] = &[
     Row("fleet", Bool, Used, &["allow_proxies", "allow_agent_api", "allow_diagnostics"]),
     // Updates from the hub.
     Row("fleet", List, Used, &["release_keys"]),
+    // Repairs from the hub.
+    Row("fleet", List, Used, &["forward"]),
     // The audit log.
     Row("audit", Bool, Used, &["enabled"]),
     Row("audit", Any, Used, &["sink"]),

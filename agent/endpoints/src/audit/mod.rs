@@ -6,6 +6,7 @@
 
 mod caller;
 mod event;
+pub(crate) mod forward;
 mod redact;
 mod selection;
 

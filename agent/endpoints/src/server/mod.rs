@@ -18,6 +18,7 @@ use std::time::Duration;
 use agent_cluster::load_shedding::BODY_TIMEOUT;
 use agent_compat::go::unescape_path;
 use agent_http::ResponseFuture;
+use agent_http::message::request::UpgradeHandler;
 use agent_http::message::response::Content;
 use agent_http::message::{ApiError, Request, Response};
 use agent_runtime::accept;
@@ -25,9 +26,10 @@ use agent_runtime::env::{Listener, Stream};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Limited};
 use hyper::body::{Body, Incoming};
+use hyper::header::UPGRADE;
 use parking_lot::Mutex;
 use tokio::io::AsyncWriteExt;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -72,6 +74,7 @@ async fn serve_connection(
     compressor: Arc<Compressor>,
     place: Option<ConnectionSlot>,
 ) {
+    let upgrades: Mutex<Option<mpsc::Receiver<UpgradeHandler>>> = Mutex::new(None);
     let service = |message: hyper::Request<Incoming>| -> ResponseFuture<'_> {
         let api = &api;
         let (head, body) = message.into_parts();
@@ -82,6 +85,11 @@ async fn serve_connection(
             request.follows = stream::requested_stream_position(&request, &head.headers).map(Box::new);
             api.sessions.attach_session_token(&mut request, &head.headers)?;
             on_behalf::restrict_check_request(&mut request, &head.headers)?;
+            if head.headers.contains_key(UPGRADE) {
+                let (tx, rx) = mpsc::channel(1);
+                request.upgrade = Some(tx);
+                *upgrades.lock() = Some(rx);
+            }
             Ok(request)
         });
         let answer = Box::pin(answer_request(api, request, body, &compressor, coding));
@@ -94,9 +102,13 @@ async fn serve_connection(
     if let Err(error) = ended {
         tracing::debug!(error = %error, "HTTP connection ended with an error");
     }
-    // The last response must reach the client, regardless of why the connection ended. Boxed to keep the connection's
-    // future small.
-    Box::pin(linger::close(stream)).await;
+    let upgraded = upgrades.lock().take().and_then(|mut rx| rx.try_recv().ok());
+    match upgraded {
+        Some(handler) => handler(stream).await,
+        // The last response must reach the client, regardless of why the connection ended. Boxed to keep the
+        // connection's future small.
+        None => Box::pin(linger::close(stream)).await,
+    }
     drop(place);
 }
 

@@ -145,6 +145,7 @@ mod tests {
             (Method::GET, "/v1/fleet/revision/1", token),
             (Method::PUT, "/v1/fleet/rollout", token),
             (Method::PUT, "/v1/sites/labels/shop-1", token),
+            (Method::PUT, "/v1/sites/forward/shop-1?address=till:22", token),
             (Method::PUT, "/v1/sites/policy/all", token),
         ] {
             let uri = path.parse().expect("a URI");

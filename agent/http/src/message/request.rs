@@ -1,6 +1,7 @@
 //! A parsed request: path, query parameters, token and body. URL escapes are decoded once, here.
 
 use std::net::SocketAddr;
+use std::pin::Pin;
 use std::sync::Arc;
 
 use agent_compat::go;
@@ -10,9 +11,14 @@ use bytes::Bytes;
 use hyper::body::Incoming;
 use hyper::header::{AUTHORIZATION, CACHE_CONTROL, HeaderMap, HeaderName};
 use hyper::{Method, Uri};
+use tokio::sync::mpsc;
 
 use super::authorize::{Access, Authorizer, Resource, UnknownToken};
 use super::{ApiError, path};
+use crate::Stream;
+
+/// Takes over an HTTP connection after the response `101 Switching Protocols`.
+pub type UpgradeHandler = Box<dyn FnOnce(Box<dyn Stream>) -> Pin<Box<dyn Future<Output = ()> + Send>> + Send>;
 
 /// A request as handlers see it.
 #[derive(Debug)]
@@ -29,6 +35,8 @@ pub struct Request {
     pub body: Bytes,
     /// The unread body of a large snapshot, instead of `body`.
     pub upload: Option<Box<Incoming>>,
+    /// Passes a handler to the connection, if the request has an `Upgrade` header.
+    pub upgrade: Option<mpsc::Sender<UpgradeHandler>>,
     /// The client's address; `None` on a Unix socket.
     pub peer: Option<SocketAddr>,
     /// The offset in `path` at which the route's pattern ends.
@@ -85,6 +93,7 @@ impl Request {
             raw_query: uri.query().map(str::to_owned),
             body,
             upload: None,
+            upgrade: None,
             peer,
             rest_at: 0,
             authorizer: Authorizer::new(token),

@@ -20,7 +20,10 @@ use bytes::Bytes;
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full, Limited, StreamBody};
 use hyper::body::{Body, Frame, Incoming};
-use hyper::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, HOST, HeaderMap, HeaderValue, USER_AGENT};
+use hyper::header::{
+    AUTHORIZATION, CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, HOST, HeaderMap, HeaderValue, UPGRADE, USER_AGENT,
+};
+use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use tokio::net::{TcpStream, UnixStream};
@@ -137,6 +140,22 @@ impl HttpTransport {
         self.send_with_body(call, body, length).await?.read_whole_body().await
     }
 
+    /// Sends a request without a body that switches the connection to `protocol`, and returns the connection.
+    ///
+    /// # Errors
+    /// The request failed, or the status is not 101.
+    pub async fn upgrade(&self, call: Call, protocol: &'static str) -> Result<Box<dyn Stream>, Error> {
+        let mut transport = self.clone();
+        transport.headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
+        transport.headers.insert(UPGRADE, HeaderValue::from_static(protocol));
+        let mut response = transport.send_with_buffered_body(call).await?;
+        let (status, url) = (response.head.status, response.url.clone());
+        match response.upgrade.take().filter(|_| status == 101) {
+            Some(upgrade) => Ok(Box::new(TokioIo::new(upgrade.await.map_err(|error| read_error(&url, &error))?))),
+            None => Err(Error::from_status(status, &response.read_whole_body().await?.body)),
+        }
+    }
+
     async fn send_with_buffered_body(&self, mut call: Call) -> Result<ResponseStream, Error> {
         let body = Full::new(Bytes::from(std::mem::take(&mut call.body))).map_err(io::Error::other).boxed_unsync();
         self.send_with_body(call, body, None).await
@@ -167,9 +186,10 @@ impl HttpTransport {
         let stream = timeout(CONNECT_TIMEOUT, self.connect(&context)).await;
         let stream = stream.map_err(|_| Error::Connect(format!("{context}: dial tcp: i/o timeout")))??;
         let response = send_and_await_headers(stream, request, call.wait).await;
-        let (head, body) = response.map_err(|error| Error::Transport(format!("{context}: {error}")))?.into_parts();
+        let (mut head, body) = response.map_err(|error| Error::Transport(format!("{context}: {error}")))?.into_parts();
+        let upgrade = head.extensions.remove::<OnUpgrade>();
         let head = RawResponse { status: head.status.as_u16(), headers: head.headers, body: Bytes::new() };
-        Ok(ResponseStream { url, head, body })
+        Ok(ResponseStream { url, head, body, upgrade })
     }
 
     fn request_builder(&self, call: &Call, length: Option<u64>) -> hyper::http::request::Builder {
@@ -241,7 +261,10 @@ async fn dial_tcp(address: &str) -> Result<Box<dyn Stream>, String> {
     let addresses = agent_runtime::resolver::resolve_address(address).await;
     let addresses = addresses.map_err(|_| format!("tcp: lookup {}: no such host", host_of(address)))?;
     let stream = TcpStream::connect(&addresses[..]).await;
-    Ok(Box::new(stream.map_err(|error| format!("tcp {address}: connect: {}", go::io_error(&error)))?))
+    let stream = stream.map_err(|error| format!("tcp {address}: connect: {}", go::io_error(&error)))?;
+    // An upgraded connection may carry keystrokes. If the option cannot be set, they are only delayed.
+    let _ = stream.set_nodelay(true);
+    Ok(Box::new(stream))
 }
 
 /// Sends a request and waits for the response headers. `wait` is the wait time of a blocking query.
@@ -253,7 +276,7 @@ async fn send_and_await_headers(
     let connected = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await;
     let (mut sender, connection) = connected.map_err(io::Error::other)?;
     // The task ends when the response is read or dropped. Its errors are reported through the response.
-    tokio::spawn(connection);
+    tokio::spawn(connection.with_upgrades());
     let response = sender.send_request(request);
     let Some(wait) = wait else { return response.await.map_err(io::Error::other) };
     let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, "timed out waiting for the agent's response");
@@ -274,6 +297,7 @@ pub struct ResponseStream {
     url: String,
     head: RawResponse,
     body: Incoming,
+    upgrade: Option<OnUpgrade>,
 }
 
 impl ResponseStream {

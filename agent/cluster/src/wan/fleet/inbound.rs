@@ -203,7 +203,11 @@ impl Connection {
             }
             request => request,
         };
-        drop(class);
+        if matches!(request.0, SiteRequest::Forward(_)) {
+            class.mark_as_tunnel();
+        } else {
+            drop(class);
+        }
         let Ok(_open) = self.requests.try_acquire() else {
             return Box::pin(reject_request_over_limit(stream, self.requests_max)).await;
         };
@@ -221,6 +225,10 @@ impl Connection {
                 self.fleet.send_updates(name, from, stream).await?;
             }
             (SiteRequest::Fetch(chunks), _) => Box::pin(self.serve_chunks(&chunks, stream)).await?,
+            (SiteRequest::Forward(request), _) => match &self.remote {
+                RemoteEnd::Hub(hub) => self.handlers.forward_from_hub(hub, request, stream).await,
+                RemoteEnd::Site(_) => return Err(ServeError::Malformed("only a hub can forward a port".into())),
+            },
         }
         Ok(())
     }

@@ -9,6 +9,7 @@
 //! clients.rs      the hub admits and revokes the client agents of a site
 //! connections.rs  the connections of this server and of the other local servers
 //! delivery/       sends the desired state to sites, and applies it there
+//! forward.rs      carries the connections of `site forward`
 //! keep_alive.rs   the site adapts its keepalives to its NAT
 //! known_nodes.rs  the site remembers the nodes that have shut down
 //! siblings.rs     shares connections between the local servers
@@ -42,6 +43,7 @@ mod connections;
 mod delivery;
 mod dial;
 pub mod first_contact;
+pub mod forward;
 mod history;
 mod hub_updates;
 mod inbound;
@@ -174,6 +176,7 @@ pub struct Fleet {
     tunnel_windows: Arc<tunnel_quota::WindowGrowth>,
     delivery: delivery::Delivery,
     releases: releases::Releases,
+    forwards: forward::Forwards,
     /// The lock that serializes admissions, which would otherwise compete for their invitation's record.
     admissions: tokio::sync::Mutex<()>,
     relay_limit: parking_lot::Mutex<RelayLimit>,
@@ -211,6 +214,7 @@ impl Fleet {
             tunnel_windows: Arc::default(),
             delivery: delivery::Delivery::default(),
             releases: releases::Releases::default(),
+            forwards: forward::Forwards::default(),
             admissions: tokio::sync::Mutex::default(),
             relay_limit: parking_lot::Mutex::default(),
             endpoint: watch::Sender::default(),

@@ -53,7 +53,9 @@ async fn relay(mut from: Box<dyn Stream>, from_class: TrafficClass, uplink: &Upl
     let length = from.read_u32().await?;
     let start = read_exactly(&mut from, HEAD_BYTES_MAX.min(length as usize)).await?;
     let (mut to, class) = uplink.open_with_class().await.map_err(io::Error::other)?;
-    if let Ok((SiteRequest::Call(Call { operation: Operation::Tunnel { .. }, .. }), _)) = split_message(&start) {
+    if let Ok((SiteRequest::Call(Call { operation: Operation::Tunnel { .. }, .. }) | SiteRequest::Forward(_), _)) =
+        split_message(&start)
+    {
         from_class.mark_as_tunnel();
         class.mark_as_tunnel();
     }

@@ -25,6 +25,7 @@ pub(super) fn summarize_fleet_block(limits: &FleetLimits) -> LimitSummary {
         // Only the nodes enforce the remaining settings.
         hub: _,
         usable_plugins: _,
+        forward: _,
         replaceable_plugins: _,
         allow_agent_api: _,
         allow_diagnostics: _,

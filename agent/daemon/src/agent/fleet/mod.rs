@@ -29,6 +29,7 @@ use agent_cluster::acl::AccessControl;
 use agent_core::fleet::applied::NodeDefinitions;
 use agent_core::fleet::applied::confirmation::NodeGuard;
 use agent_core::fleet::applied::limits::{HubPermissions, SiteLimits};
+use agent_core::fleet::forward::ForwardPolicy;
 use agent_core::fleet::release::Assignment;
 use agent_core::fleet::report::LimitSummary;
 use agent_core::fleet::values::selection::ValueSelection;
@@ -49,6 +50,7 @@ use source::SiteBundle;
 
 use super::Settings;
 use super::templates::log_message;
+use crate::config::Config;
 use crate::plugin_updates;
 
 /// The hub's definitions as stored in the data directory. They are loaded before the agent's services.
@@ -77,6 +79,7 @@ impl StoredHubDefinitions {
             policy: Policy::clone(&settings.local.policy),
             plugins: slots.iter().map(|(name, slot)| (name.clone(), slot.settings.clone())).collect(),
             template_destinations: settings.template_destinations.clone(),
+            agent_ports: agent_ports(&settings.config),
         };
         access.configure_node_tokens(&config.meta, &config.limits.dns_policy);
         let received = source::load(settings.config.data_dir.as_deref()).await;
@@ -232,4 +235,14 @@ fn set_site_limits(api: &Api, config: &NodeConfig) {
         kv_value_bytes_max: api.limits.kv_value_bytes_max as u64,
         definitions: Arc::new(move |named, permissions| decode::decode(named, &limits, permissions).map(drop)),
     });
+    let (listed, agent_ports) = (config.limits.forward.clone(), config.agent_ports.clone());
+    server.fleet.set_forward_policy(ForwardPolicy { listed, agent_ports });
+}
+
+/// Returns the TCP ports on which an agent listens.
+fn agent_ports(config: &Config) -> Vec<u16> {
+    let (ports, dns) = (&config.network.ports, &config.network.encrypted_dns);
+    let encrypted_dns = dns.tls.iter().chain(&dns.https).map(|address| address.port());
+    let others = [ports.http, ports.https, ports.dns, ports.server, ports.serf_lan, ports.serf_wan];
+    others.into_iter().flatten().chain(encrypted_dns).collect()
 }

@@ -33,6 +33,8 @@ pub(in crate::agent) struct NodeConfig {
     pub policy: Policy,
     pub plugins: PluginDeclarations,
     pub template_destinations: Vec<PathBuf>,
+    /// The ports on which the agent listens, which a hub must not forward.
+    pub agent_ports: Vec<u16>,
 }
 
 /// The plugins, services, checks and templates that the node runs for one revision.

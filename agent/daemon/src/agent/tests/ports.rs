@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use agent_cluster::rpc::frame::{ProxyAddress, ReplyHead};
-use agent_cluster::rpc::tunnel::TunnelTarget;
+use agent_cluster::rpc::tunnel::{ForwardOrder, TunnelTarget};
 use agent_cluster::rpc::wire::{FrameKind, PREAMBLE, encode_header};
 use agent_cluster::rpc::{
     CallError, CatalogRequestHead, DnsHead, HttpHead, Lane, PeerIdentity, Pool, RequestHead, enroll,
@@ -224,6 +224,11 @@ async fn send_rpc(settings: &AgentTlsSettings, to: SocketAddr, name: &str) -> Re
         "Hello" => pool.call(to, Lane::Requests, &RequestHead::Http(http_head()), "".into()).await.map(drop),
         "Tunnel.Datacenter" => {
             pool.tunnel(to, &TunnelTarget::Datacenter("nowhere".into()), &sample_proxy_address()).await.map(drop)
+        }
+        "Tunnel.Forward" => {
+            let (target, time_limit) = ("till:22".parse().unwrap(), Duration::from_secs(1));
+            let order = ForwardOrder { site: "nowhere".into(), target, time_limit, client: None };
+            pool.tunnel(to, &TunnelTarget::Forward(order), &sample_proxy_address()).await.map(drop)
         }
         "Tunnel.Peer" => {
             pool.tunnel(to, &TunnelTarget::Peer("nowhere".into()), &sample_proxy_address()).await.map(drop)

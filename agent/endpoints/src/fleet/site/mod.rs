@@ -3,6 +3,7 @@
 pub(crate) mod clients;
 mod convert;
 pub(crate) mod diagnostics;
+pub(crate) mod forward;
 pub(crate) mod node_status;
 pub(crate) mod node_values;
 pub(crate) mod pass_through;

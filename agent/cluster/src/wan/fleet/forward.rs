@@ -1,0 +1,116 @@
+//! Carries the connections of `site forward` over a site connection. The rules are in [`agent_core::fleet::forward`].
+//!
+//! The hub sends [`SiteRequest::Forward`], and the site replies with success or a [`Refusal`]. The stream then carries
+//! the frames of `tunnel.rs`. Forwarded connections have their own quotas, so mesh traffic cannot block a repair.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_core::fleet::forward::{CONNECTIONS_PER_SITE_MAX, ForwardPolicy, ForwardRequest, Refusal};
+use agent_core::fleet::wire::SiteRequest;
+use agent_runtime::env::Stream;
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use super::Fleet;
+use super::tunnel::{self, Framing};
+use super::tunnel_quota::{TunnelQuota, Window};
+use crate::wan::exchange::{read_up_to, split_message, write};
+
+/// The maximum number of connections that one hub server forwards to all sites.
+const CONNECTIONS_PER_HUB_SERVER_MAX: u32 = 1_024;
+
+/// How long a request waits for a site connection that is being reopened.
+const RECONNECT_GRACE: Duration = Duration::from_secs(1);
+
+/// The time limit for the site's reply, which includes the site's attempts to connect.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(20);
+
+const REPLY_BYTES_MAX: usize = 1 << 10;
+
+/// One server's forwarded connections, as a hub and as a site.
+#[derive(Default)]
+pub(super) struct Forwards {
+    policy: watch::Sender<ForwardPolicy>,
+    from_hub: Arc<TunnelQuota>,
+    to_sites: Arc<TunnelQuota>,
+}
+
+/// An admitted connection's share of its quota.
+pub struct ForwardSlot(Window);
+
+impl ForwardSlot {
+    /// Copies between the stream of a site connection and a local connection, until both directions have ended.
+    ///
+    /// # Errors
+    /// One of the two connections failed, or the other side closed the stream early.
+    pub async fn copy(self, remote: Box<dyn Stream>, local: Box<dyn Stream>) -> io::Result<()> {
+        tunnel::copy(remote, local, Framing::Frames, self.0).await
+    }
+}
+
+/// Sends the reply that precedes the data of a forwarded connection.
+pub async fn write_reply(stream: &mut Box<dyn Stream>, reply: Result<(), Refusal>) {
+    // If the requester is gone, the next use of the stream fails too.
+    let _ = write(stream, &reply, &[]).await;
+}
+
+/// Reads the reply that [`write_reply`] sends.
+///
+/// # Errors
+/// The refusal in the reply, or [`Refusal::NoResponse`]: version 0.7 closes the stream of an unknown request.
+pub async fn read_reply(stream: &mut Box<dyn Stream>) -> Result<(), Refusal> {
+    let message = read_up_to(stream, REPLY_BYTES_MAX).await.map_err(|_| Refusal::NoResponse)?;
+    let (reply, rest) = split_message::<Result<(), Refusal>>(&message).map_err(|_| Refusal::NoResponse)?;
+    // An overloaded site rejects any request with an HTTP response, whose first byte would decode as success.
+    if rest.is_empty() { reply } else { Err(Refusal::Unavailable) }
+}
+
+impl Fleet {
+    /// Sets the targets that this server connects to for its hub.
+    pub fn set_forward_policy(&self, policy: ForwardPolicy) {
+        self.forwards.policy.send_replace(policy);
+    }
+
+    /// Watches the targets that this server connects to for its hub.
+    pub fn forward_policy(&self) -> watch::Receiver<ForwardPolicy> {
+        self.forwards.policy.subscribe()
+    }
+
+    /// On a site: admits a connection from the hub.
+    ///
+    /// # Errors
+    /// [`Refusal::TooMany`].
+    pub fn admit_forward(&self) -> Result<ForwardSlot, Refusal> {
+        let window = self.forwards.from_hub.admit(CONNECTIONS_PER_SITE_MAX, &self.tunnel_windows);
+        window.map(ForwardSlot).map_err(|_| Refusal::TooMany)
+    }
+
+    /// On a hub: asks a site for a connection, through another server if necessary. The caller must have authorized the
+    /// request.
+    ///
+    /// # Errors
+    /// The site is unknown or offline, or has refused the request.
+    pub async fn open_forward(
+        &self,
+        site: &str,
+        request: &ForwardRequest,
+    ) -> Result<(Box<dyn Stream>, ForwardSlot), Refusal> {
+        self.site(site).ok_or(Refusal::UnknownSite)?;
+        let route = self.wait_for_routes(site, RECONNECT_GRACE).await.into_iter().next().ok_or(Refusal::Offline)?;
+        let window = self.forwards.to_sites.admit(CONNECTIONS_PER_HUB_SERVER_MAX, &self.tunnel_windows);
+        let slot = window.map(ForwardSlot).map_err(|_| Refusal::TooMany)?;
+        let exchange = async {
+            let (mut stream, class) = route.open(site).await.map_err(|_| Refusal::Offline)?;
+            class.mark_as_tunnel();
+            write(&mut stream, &SiteRequest::Forward(request.clone()), &[]).await.map_err(|_| Refusal::Offline)?;
+            let reply = read_reply(&mut stream).await;
+            reply.map(|()| stream)
+        };
+        match timeout(REPLY_TIMEOUT, exchange).await.unwrap_or(Err(Refusal::TimedOut)) {
+            Err(Refusal::NoResponse) if route.uplink.has_ended() => Err(Refusal::Offline),
+            opened => opened.map(|stream| (stream, slot)),
+        }
+    }
+}

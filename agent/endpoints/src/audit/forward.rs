@@ -1,0 +1,174 @@
+//! Records a connection of `site forward` in the agent's log and in the audit log, at the hub and at the site alike.
+//!
+//! Data is relayed only through a record, so no connection escapes the record or its time limit.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use agent_cluster::wan::fleet::forward::ForwardSlot;
+use agent_core::fleet::forward::{ForwardRequest, Refusal};
+use agent_runtime::env::Stream;
+use agent_runtime::telemetry::audit_sink::encode_audit_event;
+use agent_runtime::telemetry::log::format_timestamp;
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep};
+use tokio_util::io::{InspectReader, InspectWriter};
+
+use crate::ServerApi;
+
+const NAME_BYTES_MAX: usize = 64;
+
+/// The end at which a connection is recorded, with the other parties.
+#[derive(Clone, Copy)]
+pub(crate) enum Ends<'a> {
+    /// The local connection leads to the operator.
+    AtHub { site: &'a str, client: Option<SocketAddr> },
+    /// The local connection leads to the target.
+    AtSite { hub: &'a str },
+}
+
+/// The record of one request for a connection.
+pub(crate) struct ForwardRecord {
+    api: Arc<ServerApi>,
+    id: String,
+    requested: Instant,
+    is_at_hub: bool,
+    accessor: String,
+    hub: String,
+    site: String,
+    client: Option<SocketAddr>,
+    target: String,
+    time_limit: Duration,
+}
+
+/// Bounds a name that another agent has sent, and removes its control characters.
+fn printable(name: &str) -> String {
+    name.chars().filter(char::is_ascii_graphic).take(NAME_BYTES_MAX).collect()
+}
+
+impl ForwardRecord {
+    pub(crate) fn new(api: &Arc<ServerApi>, ends: Ends<'_>, request: &ForwardRequest) -> ForwardRecord {
+        let (own, accessor) = (api.identity.datacenter.as_str(), printable(&request.accessor));
+        let (hub, site, client, accessor) = match ends {
+            Ends::AtHub { site, client } => (own, site, client, accessor),
+            Ends::AtSite { hub } => (hub, own, None, format!("hub:{accessor}")),
+        };
+        ForwardRecord {
+            api: Arc::clone(api),
+            id: api.env.uuid(),
+            requested: Instant::now(),
+            is_at_hub: matches!(ends, Ends::AtHub { .. }),
+            accessor,
+            hub: printable(hub),
+            site: printable(site),
+            client,
+            target: request.target.to_string(),
+            time_limit: request.time_limit(),
+        }
+    }
+
+    /// Records that the request was refused.
+    pub(crate) fn refuse(&self, refusal: Refusal) {
+        let ForwardRecord { accessor, site, target, .. } = self;
+        tracing::info!(%accessor, %site, address = %target, reason = %refusal, "refused to forward a connection");
+        self.audit("OperationComplete", json!({"outcome": "refused", "reason": refusal.to_string()}));
+    }
+
+    /// Copies between `remote` and `local` until they end, the time limit is reached, or `revoked` resolves.
+    pub(crate) async fn relay(
+        self,
+        slot: ForwardSlot,
+        remote: Box<dyn Stream>,
+        local: Box<dyn Stream>,
+        revoked: impl Future<Output = ()>,
+    ) {
+        let mut open = OpenConnection::start(self);
+        let counter = |count: &Arc<AtomicU64>| {
+            let count = Arc::clone(count);
+            move |bytes: &[u8]| {
+                count.fetch_add(bytes.len() as u64, Ordering::Relaxed);
+            }
+        };
+        let (to_target, from_target) = (counter(&open.to_target), counter(&open.from_target));
+        let (read, written) = if open.record.is_at_hub { (to_target, from_target) } else { (from_target, to_target) };
+        let local = Box::new(InspectReader::new(InspectWriter::new(local, written), read));
+        let expired = sleep(open.record.time_limit);
+        let outcome = tokio::select! {
+            biased;
+            () = revoked => "revoked",
+            () = expired => "time-limit",
+            copied = Box::pin(slot.copy(remote, local)) => match copied {
+                Ok(()) => "closed",
+                // The timer of the other end has fired first.
+                Err(_) if open.record.requested.elapsed() >= open.record.time_limit => "time-limit",
+                Err(_) => "interrupted",
+            },
+        };
+        open.finish(outcome);
+    }
+
+    fn audit(&self, stage: &str, result: Value) {
+        let Some(log) = &self.api.audit else { return };
+        let now_ms = self.api.env.clock.wall_ms();
+        let payload = json!({
+            "id": self.id,
+            "version": "1",
+            "type": "ForwardEvent",
+            "timestamp": format_timestamp(now_ms),
+            "auth": {"accessor_id": self.accessor},
+            "forward": {
+                "hub": self.hub,
+                "site": self.site,
+                "target": self.target,
+                "remote_addr": self.client,
+                "time_limit_ms": self.time_limit.as_millis() as u64,
+            },
+            "result": result,
+            "stage": stage,
+        });
+        let line = encode_audit_event(now_ms, &payload);
+        log.sinks.iter().for_each(|sink| sink.write(&line));
+    }
+}
+
+/// A connection whose end is recorded on drop, so that a canceled task records it too.
+struct OpenConnection {
+    record: ForwardRecord,
+    started: Instant,
+    to_target: Arc<AtomicU64>,
+    from_target: Arc<AtomicU64>,
+    outcome: &'static str,
+}
+
+impl OpenConnection {
+    fn start(record: ForwardRecord) -> OpenConnection {
+        let ForwardRecord { id, accessor, site, target, time_limit, .. } = &record;
+        tracing::info!(%id, %accessor, %site, address = %target, ?time_limit, "opened a forwarded connection");
+        record.audit("OperationStart", Value::Null);
+        let (to_target, from_target) = (Arc::default(), Arc::default());
+        OpenConnection { record, started: Instant::now(), to_target, from_target, outcome: "interrupted" }
+    }
+
+    fn finish(&mut self, outcome: &'static str) {
+        self.outcome = outcome;
+    }
+}
+
+impl Drop for OpenConnection {
+    fn drop(&mut self) {
+        let (outcome, duration_ms) = (self.outcome, self.started.elapsed().as_millis() as u64);
+        let bytes_to_target = self.to_target.load(Ordering::Relaxed);
+        let bytes_from_target = self.from_target.load(Ordering::Relaxed);
+        let id = &self.record.id;
+        tracing::info!(%id, outcome, duration_ms, bytes_to_target, bytes_from_target, "closed a forwarded connection");
+        let result = json!({
+            "outcome": outcome,
+            "duration_ms": duration_ms,
+            "bytes_to_target": bytes_to_target,
+            "bytes_from_target": bytes_from_target,
+        });
+        self.record.audit("OperationComplete", result);
+    }
+}

@@ -1,0 +1,68 @@
+//! The site's end of a forwarded connection: applies the server's own configuration, and connects to the target.
+
+use std::io::ErrorKind;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_cluster::wan::fleet::forward::{ForwardSlot, write_reply};
+use agent_core::fleet::forward::{ForwardRequest, Refusal};
+use agent_runtime::dial::is_local;
+use agent_runtime::env::Stream;
+use tokio::time::timeout;
+
+use crate::ServerApi;
+use crate::audit::forward::{Ends, ForwardRecord};
+
+/// The connect timeout for each address of the target.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// Serves a hub's request until the connection ends, or until a reload forbids it.
+pub(crate) async fn serve_hub(api: Arc<ServerApi>, hub: String, request: ForwardRequest, mut remote: Box<dyn Stream>) {
+    let record = ForwardRecord::new(&api, Ends::AtSite { hub: &hub }, &request);
+    let (target, slot) = match connect(&api, &hub, &request).await {
+        Ok(connected) => connected,
+        Err(refusal) => {
+            record.refuse(refusal);
+            return write_reply(&mut remote, Err(refusal)).await;
+        }
+    };
+    write_reply(&mut remote, Ok(())).await;
+    let revoked = async {
+        let mut policy = api.fleet.forward_policy();
+        // An error means that the agent is stopping.
+        drop(policy.wait_for(|policy| !policy.lists(&request.target) || !is_managed_by(&api, &hub)).await);
+    };
+    record.relay(slot, remote, target, revoked).await;
+}
+
+fn is_managed_by(api: &ServerApi, hub: &str) -> bool {
+    api.fleet.desired_state_hub().as_deref() == Some(hub)
+}
+
+/// Authorizes a request, and returns the addresses of its target.
+fn authorize(api: &ServerApi, hub: &str, request: &ForwardRequest) -> Result<Vec<SocketAddr>, Refusal> {
+    request.authorize(api.fleet.settings().hub_policy.as_deref())?;
+    if !is_managed_by(api, hub) {
+        return Err(Refusal::OtherHub);
+    }
+    let policy = api.fleet.forward_policy().borrow().clone();
+    policy.resolve(&request.target, &api.identity.node_name, &api.gossip.roster().members, is_local)
+}
+
+async fn connect(
+    api: &ServerApi,
+    hub: &str,
+    request: &ForwardRequest,
+) -> Result<(Box<dyn Stream>, ForwardSlot), Refusal> {
+    let (addresses, slot) = (authorize(api, hub, request)?, api.fleet.admit_forward()?);
+    let mut refusal = Refusal::Unreachable;
+    for address in addresses {
+        match timeout(CONNECT_TIMEOUT, api.env.network.connect(address)).await {
+            Ok(Ok(stream)) => return Ok((stream, slot)),
+            Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => refusal = Refusal::ConnectionRefused,
+            Ok(Err(_)) | Err(_) => {}
+        }
+    }
+    Err(refusal)
+}

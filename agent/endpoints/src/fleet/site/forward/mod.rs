@@ -1,0 +1,108 @@
+//! `PUT /v1/sites/forward/SITE`: turns an HTTP connection into a TCP connection to a port at a site.
+//!
+//! ```text
+//! command ── HTTP upgrade ── client agent ── RPC tunnel ── hub server ── site connection ── site server ── target
+//!                            (optional)                    at_hub.rs                        at_site.rs
+//! ```
+//!
+//! The route accepts no forwarded HTTP request, so sites, peers and other datacenters cannot reach it.
+
+pub(crate) mod at_hub;
+pub(crate) mod at_site;
+
+use std::sync::Arc;
+
+use agent_cluster::client::RetryPolicy;
+use agent_cluster::rpc::CallError;
+use agent_cluster::rpc::frame::ProxyAddress;
+use agent_cluster::rpc::tunnel::{ForwardOrder, TunnelTarget};
+use agent_cluster::wan::fleet::forward::read_reply;
+use agent_core::fleet::forward::{Refusal, TIME_LIMIT_DEFAULT, Target, UPGRADE_PROTOCOL, parse_time_limit};
+use agent_http::message::request::UpgradeHandler;
+use agent_http::message::{ApiError, Request, Response};
+use agent_runtime::env::{BoxFuture, Stream};
+use hyper::StatusCode;
+use tokio::io::copy_bidirectional;
+use tokio::time::{Instant, timeout};
+
+use self::at_hub::Session;
+use crate::routes::{Route, route};
+use crate::{Api, ClientApi};
+
+pub(crate) const ROUTES: &[Route] = &[route!(here PUT "/v1/sites/forward/" => forward)];
+
+async fn forward(api: &Api, request: &Request) -> Result<Response, ApiError> {
+    let Some(upgrade) = &request.upgrade else {
+        return Err(ApiError::bad_request("the request needs an Upgrade header: use `lictor site forward`"));
+    };
+    let (order, token) = (decode_order(request)?, request.authorizer.token());
+    let handler: UpgradeHandler = match api {
+        Api::Server(server) => {
+            let session = Session::open(Arc::clone(server), order, token.to_owned()).await.map_err(api_error)?;
+            Box::new(move |client: Box<dyn Stream>| -> BoxFuture<'static, ()> { Box::pin(session.run(client)) })
+        }
+        Api::Client(agent) => {
+            let time_limit = order.time_limit;
+            let mut server = open_through_server(agent, order, token).await?;
+            Box::new(move |mut client: Box<dyn Stream>| -> BoxFuture<'static, ()> {
+                // The server records how the connection ended.
+                Box::pin(async move { drop(timeout(time_limit, copy_bidirectional(&mut client, &mut server)).await) })
+            })
+        }
+    };
+    upgrade.try_send(handler).map_err(|_| ApiError::internal("the HTTP connection cannot be upgraded"))?;
+    let mut response = Response::empty(StatusCode::SWITCHING_PROTOCOLS);
+    response.set_header("connection", "upgrade");
+    response.set_header("upgrade", UPGRADE_PROTOCOL);
+    Ok(response)
+}
+
+fn decode_order(request: &Request) -> Result<ForwardOrder, ApiError> {
+    let target = request.parameter("address").unwrap_or_default().parse::<Target>();
+    let time_limit = request.parameter("time-limit").map_or(Ok(TIME_LIMIT_DEFAULT), parse_time_limit);
+    Ok(ForwardOrder {
+        site: request.path_after_pattern().to_ascii_lowercase(),
+        target: target.map_err(ApiError::bad_request)?,
+        time_limit: time_limit.map_err(ApiError::bad_request)?,
+        client: request.peer,
+    })
+}
+
+async fn open_through_server(api: &ClientApi, order: ForwardOrder, token: &str) -> Result<Box<dyn Stream>, ApiError> {
+    let target = &TunnelTarget::Forward(order);
+    let credential = &ProxyAddress { service: "".into(), host: "".into(), port: 0, token: token.into() };
+    let open = |server| async move {
+        match api.servers.pool.tunnel(server, target, credential).await {
+            Ok(stream) => Ok(Some(stream)),
+            // A server of version 0.7 closes the connection, which is no reason to avoid that server.
+            Err(CallError::Lost(_)) => Ok(None),
+            Err(error) => Err(error),
+        }
+    };
+    let retry_policy = RetryPolicy { until: Instant::now(), repeatable: true, limit: None };
+    let opened = api.servers.call_with_retries(retry_policy, open).await.map_err(ApiError::internal)?;
+    let mut stream = opened.ok_or_else(|| api_error(Refusal::NoResponse))?;
+    read_reply(&mut stream).await.map_err(api_error)?;
+    Ok(stream)
+}
+
+fn api_error(refusal: Refusal) -> ApiError {
+    let status = match refusal {
+        Refusal::UnknownToken
+        | Refusal::WeakToken
+        | Refusal::OtherHub
+        | Refusal::HubPolicy
+        | Refusal::Unauthenticated
+        | Refusal::NotListed
+        | Refusal::AgentPort => StatusCode::FORBIDDEN,
+        Refusal::UnknownSite | Refusal::UnknownNode | Refusal::AddressReused => StatusCode::NOT_FOUND,
+        Refusal::TooMany => StatusCode::TOO_MANY_REQUESTS,
+        Refusal::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
+        Refusal::Offline
+        | Refusal::NoResponse
+        | Refusal::TimedOut
+        | Refusal::ConnectionRefused
+        | Refusal::Unreachable => StatusCode::BAD_GATEWAY,
+    };
+    ApiError::new(status, refusal)
+}
