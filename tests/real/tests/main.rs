@@ -86,6 +86,7 @@ mod session_checks;
 mod shortages;
 mod site_clients;
 mod site_diagnostics;
+mod site_forward;
 mod site_reports;
 mod site_traffic;
 mod sites;

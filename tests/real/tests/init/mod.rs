@@ -3,6 +3,7 @@
 mod cluster;
 mod errors;
 mod fleet;
+mod forward;
 mod getting_started;
 mod recovery;
 

@@ -1,0 +1,52 @@
+//! OpenSSH logs in to a till behind NAT through `site forward`.
+
+use real::machines::{Internet, Machine};
+
+use super::{USE_MANAGEMENT_TOKEN, installed_image, wait_for};
+
+/// Starts `sshd` with the key in `$KEY`. Unpacking its package creates neither its user nor its directory.
+const START_SSHD: &str = r#"
+    id sshd || echo 'sshd:x:990:65534::/run/sshd:/usr/sbin/nologin' >>/etc/passwd
+    echo 'repair:x:991:65534::/:/bin/sh' >>/etc/passwd
+    mkdir -m 755 /run/sshd
+    echo "$KEY" >/run/authorized_keys
+    chmod 644 /run/authorized_keys
+    ssh-keygen -q -t ed25519 -N '' -f /run/host_key
+    "$(command -v sshd)" -f /dev/null -h /run/host_key -E /run/sshd.log -o AuthorizedKeysFile=/run/authorized_keys \
+      -o StrictModes=no -o Port=22 -o Port=2222
+"#;
+
+fn ssh(port: u16) -> String {
+    format!(
+        "ssh -F /dev/null -i key -p {port} -o BatchMode=yes -o StrictHostKeyChecking=no \
+         -o UserKnownHostsFile=/dev/null -o ProxyCommand='lictor site forward shop-1 %h:%p' repair@till-1 uname -n"
+    )
+}
+
+#[test]
+fn openssh_logs_in_to_a_till_behind_nat() {
+    let (internet, image) = (Internet::with_names(&[("hub.example.com", 2)]), installed_image());
+    let (hub, lan) = (internet.add(Machine::boot("hub", Some(&image)), 2), internet.add_lan(10));
+    hub.expect(&format!("lictor init -start -datacenter=hub -address=hub.example.com; {USE_MANAGEMENT_TOKEN}"));
+    let join =
+        format!("lictor init -start -join={}", hub.expect("lictor invite -site -uses=2 -clients=4 -names='shop-*'"));
+    let server = lan.add(Machine::boot("shop-1", Some(&image)), 2);
+    server.expect(&format!(r#"{join} -hcl='fleet {{ forward = ["till-*:22"] }}'"#));
+    let till = lan.add(Machine::boot("till-1", Some(&image)), 3);
+    till.expect(&format!("{join} -role=client"));
+    let key = hub.expect("ssh-keygen -q -t ed25519 -N '' -f key; cat key.pub");
+    till.expect(&format!("KEY='{key}'\n{START_SSHD}"));
+
+    wait_for(&hub, &format!("[ \"$({})\" = till-1 ]", ssh(22)));
+
+    let unlisted = hub.expect(&format!("! {} 2>&1", ssh(2222)));
+    assert!(unlisted.contains("not listed in fleet.forward"), "{unlisted}");
+    let weak = "0d5c2a1e-3f4b-4c6d-8e7f-9a0b1c2d3e4f";
+    hub.expect(&format!(
+        r#"lictor acl policy create -name=weak -rules='operator = "write" fleet = "write"'
+           lictor acl token create -policy-name=weak -secret={weak}
+           echo {weak} >weak.token"#
+    ));
+    let denied = hub.expect(&format!("! CONSUL_HTTP_TOKEN_FILE=weak.token {} 2>&1", ssh(22)));
+    assert!(denied.contains("the token needs forward"), "{denied}");
+}
