@@ -58,6 +58,9 @@ pub enum Rejection {
     /// The release is not newer than the confirmed one.
     #[error("release {name} is not newer than the confirmed one (sequence {confirmed}): to go back, create it again")]
     Replayed { name: String, confirmed: u64 },
+    /// The release would take the node from a confirmed binary to one that is older than the installed binary.
+    #[error("release {name} is older than the installed package: create it with version {installed} or later")]
+    Superseded { name: String, installed: String },
     /// The release has no build for the node.
     #[error("release {name} has no binary for {platform}: create it with that binary")]
     MissingPlatform { name: String, platform: String },
@@ -77,11 +80,22 @@ impl Record {
             let reference = ReleaseRef::of(&release);
             // A confirmed release stays valid after its key has been rotated out.
             if self.confirmed.get(part).as_ref() != Some(&reference) {
-                if part == Part::Agent && reference.is_superseded_by(&node.installed_version) {
+                let is_superseded = part == Part::Agent && reference.is_superseded_by(&node.installed_version);
+                let runs_newer_package = is_superseded && self.confirmed.agent.is_none();
+                // The same holds for a confirmed release that a newer package has replaced.
+                if runs_newer_package && release.manifest.sequence == self.sequences.agent {
                     continue;
                 }
                 verify_signature(&release, self.trusted_keys(&node.configured_keys), first_key)?;
                 self.check_applicable(&release.manifest, part, node)?;
+                if runs_newer_package {
+                    continue;
+                } else if is_superseded {
+                    return Err(Rejection::Superseded {
+                        name: reference.name,
+                        installed: node.installed_version.clone(),
+                    });
+                }
             }
             *candidate.selection.get_mut(part) = Some(reference);
             *candidate.manifests.get_mut(part) = Some(release.manifest);

@@ -6,6 +6,7 @@
 //! record.rs      what a node stores: its confirmed releases, and the releases on trial
 //! acceptance.rs  whether a node accepts the assigned releases
 //! updater.rs     the agent's rules: when to stage, try, confirm or leave a release
+//! action.rs      the inputs and outputs of those rules
 //! supervisor.rs  the installed binary's rules: which release to start, and what an exit means
 //! turn.rs        lets the servers of a site restart one at a time
 //! ```
@@ -18,6 +19,7 @@
 //! all older ones.
 
 mod acceptance;
+mod action;
 mod manifest;
 mod record;
 mod signature;
@@ -31,12 +33,13 @@ mod updater;
 use serde::{Deserialize, Serialize};
 
 pub use acceptance::{Candidate, NodeFacts, Rejection};
+pub use action::{Action, Assignment, HubContact, PROBLEM_PREFIX, StageError, TurnResult, UpdateStatus};
 pub use manifest::{Build, Encoding, FILE_BYTES_MAX, Manifest, ManifestError, Package, ReleaseFile};
 pub use record::{Compatibility, FailureCause, Record, ReleaseRef, Selection, Trial};
 pub use signature::{InvalidReleaseKey, ReleaseKey, SIGNED_RELEASE_BYTES_MAX, SignedRelease};
 pub use supervisor::{Exit, Launch, LaunchMode, Supervisor};
 pub use turn::{TurnDecision, TurnQueue, end_turn_ops};
-pub use updater::{Action, Assignment, HubContact, PROBLEM_PREFIX, StageError, TurnResult, UpdateStatus, Updater};
+pub use updater::Updater;
 
 use super::applied::item_id;
 use super::desired::ItemKind;

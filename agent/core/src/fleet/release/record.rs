@@ -88,7 +88,7 @@ pub struct Trial {
     pub(super) needs_own_connection: bool,
     /// Whether the agent has rejoined its site and reached the hub with these releases.
     pub(super) is_proven: bool,
-    /// How often the supervisor has started the releases.
+    /// How often the supervisor has started the releases since they last reached the hub.
     pub(super) starts: u32,
 }
 
@@ -113,7 +113,8 @@ pub enum FailureCause {
     Uncertain,
 }
 
-/// Releases that have failed on this node. The entry stays until they are proven or no longer assigned.
+/// Releases that have failed on this node. The entry stays until they are confirmed or no longer assigned,
+/// because releases can also fail after they were proven.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct Failure {
@@ -201,7 +202,7 @@ impl Record {
                 self.rotation = Some(Rotation { replaced, keys, sequence: release.sequence });
             }
         }
-        self.confirmed = selection;
+        (self.confirmed, self.failure) = (selection, None);
     }
 
     /// Drops the binaries that are older than the installed one.

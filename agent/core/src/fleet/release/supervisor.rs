@@ -9,12 +9,15 @@ use serde::{Deserialize, Serialize};
 
 use super::record::{FailureCause, Record, Selection};
 
-/// How often an unproven release may be started. Every further start follows a power cut or a restart by an operator.
+/// How often a trial may be started without reaching the hub. A repeated start follows a power cut or a restart by an
+/// operator.
 const TRIAL_STARTS_MAX: u32 = 5;
 
 /// The number of consecutive short runs after which the supervisor gives up on confirmed releases.
 const SHORT_RUNS_MAX: u32 = 5;
-const SHORT_RUN: Duration = Duration::from_secs(60);
+
+/// Longer than [`BUSY_SILENCE_MAX`], so that a run that hangs from its start counts as short.
+const SHORT_RUN: Duration = Duration::from_secs(15 * 60);
 
 /// How long a confirmed agent may stay silent while it starts, reloads or stops, and how long while it runs.
 const BUSY_SILENCE_MAX: Duration = Duration::from_secs(10 * 60);
@@ -73,7 +76,7 @@ impl Supervisor {
     /// must call [`Record::fail_trial`] and ask again.
     pub fn next_launch(&self, record: &mut Record) -> Launch {
         record.yield_to_installed(&self.installed_version);
-        if record.trial.as_ref().is_some_and(|trial| !trial.is_proven && trial.starts >= TRIAL_STARTS_MAX) {
+        if record.trial.as_ref().is_some_and(|trial| trial.starts >= TRIAL_STARTS_MAX) {
             let reason = format!("was interrupted {TRIAL_STARTS_MAX} times before it reached the hub");
             record.fail_trial(FailureCause::Uncertain, &reason);
         }
@@ -82,7 +85,7 @@ impl Supervisor {
             return self.last_resort.clone().unwrap_or_else(confirmed);
         };
         // A proven trial counts too. The write shows that the agent will be able to end the trial.
-        trial.starts = trial.starts.wrapping_add(1);
+        trial.starts += 1;
         Launch { selection: trial.selection.clone(), mode: LaunchMode::Trial }
     }
 
@@ -93,11 +96,9 @@ impl Supervisor {
             (self.short_runs, self.last_resort) = (0, None);
             return true;
         };
-        if let Some(trial) = &record.trial {
-            // Otherwise the previous agent has failed between storing a trial and exiting.
-            if trial.selection == launch.selection {
-                record.fail_trial(FailureCause::Fault, reason);
-            }
+        // Any other trial has not run: the agent has just stored it, or the disk is not writable.
+        if record.trial.as_ref().is_some_and(|trial| trial.selection == launch.selection) {
+            record.fail_trial(FailureCause::Fault, reason);
             return true;
         }
         self.short_runs = if run_time < SHORT_RUN { self.short_runs + 1 } else { 0 };

@@ -13,16 +13,12 @@ use std::time::Duration;
 
 use agent_compat::duration::format_ms;
 
+use super::action::{Action, Assignment, HubContact, PROBLEM_PREFIX, StageError, TurnResult, UpdateStatus};
 use super::record::{Failure, FailureCause, Record, Selection, Trial};
-use super::{AssignedReleases, Candidate, Launch, LaunchMode, NodeFacts, Rejection};
+use super::{Candidate, Launch, LaunchMode, NodeFacts, Rejection};
 use crate::Instant;
 use crate::backoff::Backoff;
 use crate::digest::Digest;
-use crate::fleet::desired::RevisionId;
-use crate::fleet::report::{NodeProgress, Problem, ProblemKind};
-
-/// The start of the name of the problem that a node reports about its assigned releases.
-pub const PROBLEM_PREFIX: &str = "lictor:release-";
 
 /// The numbers of failed attempts after which a node waits for another revision: those that the release has certainly
 /// caused, and all of them.
@@ -45,103 +41,26 @@ const PROBATION_MAX: Duration = Duration::from_secs(60);
 /// How long a node runs its last resort before it repairs and tries its confirmed releases again.
 const LAST_RESORT_TIME: Duration = Duration::from_secs(3600);
 
-/// The releases of the bundle that the node's servers have applied.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Assignment {
-    /// The applied revision.
-    pub revision: RevisionId,
-    /// How long a new release may hang, or leave the node without its hub.
-    pub timeout: Duration,
-    /// The releases.
-    pub releases: AssignedReleases,
-}
-
-/// What the agent must do next.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Action {
-    /// Wait until this time, or until the assignment changes.
-    Wait(Option<Instant>),
-    /// Download, install and check the files. Then call [`Updater::record_staging`], unless the assignment has changed.
-    Stage(Box<Candidate>),
-    /// Ask the hub about a revision, through the site's leader. Then call [`Updater::record_test`].
-    Test {
-        /// The applied revision, or zero if it is unknown.
-        revision: RevisionId,
-        /// Whether to test also if this server can open its own connection to the hub.
-        opens_connection: bool,
-    },
-    /// Try to take this server's turn to restart. Then call [`Updater::record_turn`].
-    TakeTurn,
-    /// End this server's turn, if it has the turn. Then call [`Updater::record_end_of_turn`].
-    EndTurn,
-    /// Store the record durably. Then call [`Updater::record_storing`].
-    Store(Box<Record>),
-    /// Stop the agent without leaving, and let the supervisor start it from the stored record.
-    Restart,
-}
-
-/// The hub's response to [`Action::Test`].
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct HubContact {
-    /// Whether the revision is the fleet's stable revision, so that no gate can undo it any more.
-    pub is_stable: bool,
-    /// Whether this server has opened its own connection to the hub.
-    pub has_own_connection: bool,
-}
-
-/// Why [`Action::Stage`] has failed.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum StageError {
-    /// The download was interrupted. It continues where it has stopped.
-    #[error("could not be downloaded: {0}")]
-    Interrupted(String),
-    /// The node lacks disk space, or cannot write its files.
-    #[error("could not be installed: {0}")]
-    Shortage(String),
-    /// The files do not work on this node. The text continues a sentence about the release.
-    #[error("{0}")]
-    Unusable(String),
-}
-
-/// The result of [`Action::TakeTurn`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum TurnResult {
-    /// This server has the turn.
-    Taken,
-    /// Another server has the turn, or the site has no leader.
-    Busy,
-    /// A restart would cost the quorum, because these servers are down.
-    Unsafe(Vec<String>),
-}
-
-/// What a node reports about its releases.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct UpdateStatus {
-    /// The revision that the status is about.
-    pub revision: RevisionId,
-    /// Whether the node has proven the assigned releases, or has a problem with them.
-    pub is_settled: bool,
-    /// The name and the detail of the problem.
-    pub problem: Option<(String, String)>,
-}
-
-impl UpdateStatus {
-    /// Adds the status to the node's progress with its definitions. A status about another revision is outdated.
-    pub fn add_to(&self, progress: &mut NodeProgress) {
-        let is_current = self.revision == progress.revision;
-        progress.settled &= is_current && self.is_settled;
-        if let Some((name, detail)) = self.problem.clone().filter(|_| is_current) {
-            let (kind, node, service) = (ProblemKind::Definition, String::new(), String::new());
-            progress.problems.insert(0, Problem { kind, node, service, name, detail });
-        }
-    }
-}
-
 /// Something that delays the update, and becomes a problem if it lasts.
 #[derive(Clone, Debug)]
 struct Obstacle {
     detail: String,
     reported_from: Instant,
+}
+
+/// When an action that has failed may be repeated.
+#[derive(Clone, Copy, Debug)]
+struct Retry {
+    at: Instant,
+    backoff: Backoff,
+}
+
+impl Retry {
+    const AT_ONCE: Retry = Retry { at: Instant::START, backoff: RETRY_BACKOFF };
+
+    fn postpone(&mut self, now: Instant) {
+        self.at = now + self.backoff.next_delay();
+    }
 }
 
 /// Whether this server has the turn to restart.
@@ -150,6 +69,7 @@ enum TurnState {
     NotHeld,
     /// An earlier process may have taken the turn, or a request for it had no clear result.
     Unknown,
+    /// The quorum has just been checked. The server must restart before it does anything slow.
     Held,
 }
 
@@ -176,14 +96,19 @@ pub struct Updater {
     assignment: Option<Assignment>,
     target: Result<Candidate, Rejection>,
     is_staged: bool,
+    staging: Retry,
+    storing: Retry,
+    /// Why the last attempt to store the record has failed.
+    store_error: Option<StageError>,
     turn: TurnState,
+    /// The earliest time for the next request about the turn.
+    turn_at: Instant,
     contact: Contact,
     obstacle: Option<Obstacle>,
     /// The start of the process, or the last failure in this process.
     failed_at: Instant,
-    /// The next action other than a test waits until this time.
-    retry_at: Instant,
-    backoff: Backoff,
+    /// The running trial that the restart replaces. It continues if its successor cannot be stored.
+    replaced_trial: Option<Trial>,
     must_restart: bool,
 }
 
@@ -207,8 +132,11 @@ impl Updater {
             is_staged: false,
             obstacle: None,
             failed_at: now,
-            retry_at: now,
-            backoff: RETRY_BACKOFF,
+            staging: Retry::AT_ONCE,
+            storing: Retry::AT_ONCE,
+            store_error: None,
+            turn_at: now,
+            replaced_trial: None,
             must_restart: false,
         }
     }
@@ -230,16 +158,23 @@ impl Updater {
     pub fn assign(&mut self, assignment: Assignment, now: Instant) {
         if self.assignment.as_ref().is_none_or(|old| old.releases != assignment.releases) {
             self.target = self.record.accept(&assignment.releases, &self.node);
-            (self.is_staged, self.obstacle, self.retry_at, self.backoff) = (false, None, now, RETRY_BACKOFF);
+            (self.is_staged, self.obstacle, self.staging) = (false, None, Retry::AT_ONCE);
+            (self.store_error, self.storing, self.turn_at) = (None, Retry::AT_ONCE, now);
             self.expire_turn();
         }
         if self.assignment.as_ref().is_none_or(|old| old.revision != assignment.revision) {
             self.contact.last = self.contact.last.map(|(at, last)| (at, HubContact { is_stable: false, ..last }));
         }
-        let revision = assignment.revision;
         self.assignment = Some(assignment);
+        self.update_failure();
+    }
+
+    /// Forgets a failure that no longer matters, and resets its counts if the revision has changed.
+    fn update_failure(&mut self) {
+        let Some(Assignment { revision, .. }) = self.assignment else { return };
         let wanted = self.wanted().clone();
-        self.record.failure.take_if(|failure| failure.selection != wanted);
+        let has_recovered = wanted == self.record.confirmed && wanted == self.launch.selection;
+        self.record.failure.take_if(|failure| failure.selection != wanted || has_recovered);
         if let Some(failure) = &mut self.record.failure
             && failure.revision.replace(revision).is_some_and(|earlier| earlier != revision)
         {
@@ -277,23 +212,22 @@ impl Updater {
         if !self.must_restart {
             self.advance_trial(now);
         }
-        if self.record != self.stored && (self.must_restart || now >= self.retry_at) {
+        let next_store = (self.record != self.stored).then_some(self.storing.at);
+        if next_store.is_some_and(|at| self.must_restart || at <= now) {
             return Action::Store(Box::new(self.record.clone()));
         }
         if self.must_restart {
             return Action::Restart;
         }
-        if self.record.trial.is_some() && now >= self.contact.next_test {
+        let next_test = self.record.trial.as_ref().map(|_| self.contact.next_test);
+        if next_test.is_some_and(|at| at <= now) && self.turn != TurnState::Held {
             return self.test_action();
         }
-        let action = if now < self.retry_at { Action::Wait(Some(self.retry_at)) } else { self.pursue_target(now) };
+        let Some(action) = self.pursue_target(now) else { return self.step(now) };
+        self.expire_turn();
         let Action::Wait(until) = action else { return action };
-        if self.must_restart {
-            return self.step(now);
-        }
-        let next_test = self.record.trial.as_ref().map(|_| self.contact.next_test);
         let report = self.obstacle.as_ref().map(|obstacle| obstacle.reported_from).filter(|at| *at > now);
-        Action::Wait([until, next_test, report].into_iter().flatten().min())
+        Action::Wait([until, next_store, next_test, report].into_iter().flatten().min())
     }
 
     fn test_action(&self) -> Action {
@@ -319,11 +253,12 @@ impl Updater {
         let is_assigned = self.assignment.is_some() && *self.wanted() == trial.selection;
         let Some((tested_at, contact)) = self.contact.last.filter(|_| is_assigned) else { return };
         let contact_time = tested_at.saturating_since(self.contact.since);
-        if !trial.is_proven && contact_time >= self.test_interval() {
-            self.record.trial.iter_mut().for_each(|trial| trial.is_proven = true);
-            self.record.failure = None;
-        } else if trial.is_proven && contact.is_stable && contact_time >= self.probation() {
+        if trial.is_proven && contact.is_stable && contact_time >= self.probation() {
             self.record.confirm_trial(&self.node.configured_keys);
+            // The tests of a proven trial do not show whether this server can open its own connection.
+            self.contact = Contact { since: now, next_test: now, ..Contact::default() };
+        } else if contact_time >= self.test_interval() {
+            self.record.trial.iter_mut().for_each(|trial| (trial.is_proven, trial.starts) = (true, 0));
         }
     }
 
@@ -337,48 +272,51 @@ impl Updater {
         self.must_restart = true;
     }
 
-    /// Takes the next step toward the wanted releases. Sets `must_restart` when nothing else is missing.
-    fn pursue_target(&mut self, now: Instant) -> Action {
-        let is_cut_off = self.is_cut_off(now, 1);
-        if !is_cut_off {
-            if self.assignment.is_none() || *self.wanted() == self.launch.selection && !self.must_end_trial() {
-                return self.rest(None);
+    /// Takes the next step toward the wanted releases. Returns `None` once it has decided to restart.
+    fn pursue_target(&mut self, now: Instant) -> Option<Action> {
+        let (is_cut_off, must_end_trial) = (self.is_cut_off(now, 1), self.must_end_trial());
+        if !is_cut_off && !must_end_trial {
+            if self.assignment.is_none() || *self.wanted() == self.launch.selection {
+                self.obstacle = None;
+                return Some(self.rest(None, now));
             }
             if let Some(action) = self.prepare(now) {
-                return action;
+                return Some(action);
             }
         }
         if self.node.is_server && self.turn != TurnState::Held {
-            return Action::TakeTurn;
+            return Some(if now < self.turn_at { Action::Wait(Some(self.turn_at)) } else { Action::TakeTurn });
         }
-        match is_cut_off {
-            true => self.abandon_trial(),
-            false => self.switch_to_wanted(),
+        if is_cut_off {
+            self.abandon_trial();
+        } else {
+            self.switch_to(if must_end_trial { &self.record.confirmed } else { self.wanted() }.clone());
         }
-        Action::Wait(None)
+        None
     }
 
+    /// Whether the trial is no longer assigned, and no other release is about to replace it.
     fn must_end_trial(&self) -> bool {
-        self.record.trial.is_some() && *self.wanted() == self.record.confirmed
+        let has_successor = *self.wanted() != self.record.confirmed && self.record.failure.is_none();
+        self.record.trial.as_ref().is_some_and(|trial| trial.selection != *self.wanted() && !has_successor)
     }
 
     /// Returns what must happen before the node may restart with the wanted releases.
-    fn prepare(&mut self, now: Instant) -> Option<Action> {
-        if self.must_end_trial() {
-            return None;
-        }
-        match self.next_attempt() {
+    fn prepare(&self, now: Instant) -> Option<Action> {
+        match self.next_attempt().map(|at| at.max(self.staging.at).max(self.storing.at)) {
             Some(at) if at <= now => {}
-            later => return Some(self.rest(later)),
+            later => return Some(self.rest(later, now)),
         }
         if let (Ok(candidate), false) = (&self.target, self.is_staged) {
-            return Some(Action::Stage(Box::new(candidate.clone())));
+            // A download can take hours, in which the other servers need the turn.
+            let ends_turn = self.has_spare_turn() && self.turn_at <= now;
+            return Some(if ends_turn { Action::EndTurn } else { Action::Stage(Box::new(candidate.clone())) });
         }
         let has_contact = self.contact.last.is_some_and(|(at, _)| now < at + CONTACT_AGE_MAX);
-        if has_contact || *self.wanted() == self.record.confirmed {
+        if has_contact || self.turn == TurnState::Held || *self.wanted() == self.record.confirmed {
             None
         } else if now < self.contact.next_test && self.contact.last.is_none() {
-            Some(self.rest(Some(self.contact.next_test)))
+            Some(self.rest(Some(self.contact.next_test), now))
         } else {
             Some(self.test_action())
         }
@@ -397,17 +335,22 @@ impl Updater {
         }
     }
 
-    /// Waits, but first ends this server's turn unless an unproven trial still needs it.
-    fn rest(&self, until: Option<Instant>) -> Action {
-        let is_unproven = self.stored.trial.as_ref().is_some_and(|trial| !trial.is_proven);
-        match self.turn != TurnState::NotHeld && self.assignment.is_some() && !is_unproven {
-            true => Action::EndTurn,
-            false => Action::Wait(until),
+    /// Whether this server may have the turn, and runs no unproven trial that still needs it.
+    fn has_spare_turn(&self) -> bool {
+        let is_unproven = self.record.trial.is_some() && !self.stored.trial.as_ref().is_some_and(Trial::is_proven);
+        self.turn != TurnState::NotHeld && self.assignment.is_some() && !is_unproven
+    }
+
+    /// Waits, but first ends a spare turn.
+    fn rest(&self, until: Option<Instant>, now: Instant) -> Action {
+        match self.has_spare_turn().then_some(self.turn_at) {
+            Some(at) if at <= now => Action::EndTurn,
+            retry => Action::Wait(until.into_iter().chain(retry).min()),
         }
     }
 
-    fn switch_to_wanted(&mut self) {
-        let (selection, earlier) = (self.wanted().clone(), self.record.trial.take());
+    fn switch_to(&mut self, selection: Selection) {
+        let earlier = self.record.trial.take();
         let has_own_connection = self.contact.last.is_some_and(|(_, contact)| contact.has_own_connection);
         self.record.trial = (selection != self.record.confirmed).then(|| Trial {
             selection,
@@ -417,7 +360,7 @@ impl Updater {
             is_proven: false,
             starts: 0,
         });
-        self.must_restart = true;
+        (self.replaced_trial, self.must_restart) = (earlier, true);
     }
 
     fn note_obstacle(&mut self, detail: String, reported_from: Instant) {
@@ -428,15 +371,16 @@ impl Updater {
     /// Records the result of [`Action::Stage`].
     pub fn record_staging(&mut self, result: Result<(), StageError>, now: Instant) {
         match result {
-            Ok(()) => (self.is_staged, self.obstacle, self.backoff) = (true, None, RETRY_BACKOFF),
+            Ok(()) => (self.is_staged, self.obstacle, self.staging) = (true, None, Retry::AT_ONCE),
             Err(StageError::Unusable(reason)) => {
                 self.record.add_failure(self.wanted().clone(), FailureCause::Fault, &reason);
+                self.update_failure();
                 (self.failed_at, self.obstacle) = (now, None);
             }
             Err(error) => {
                 let delay = if matches!(error, StageError::Interrupted(_)) { self.timeout() } else { Duration::ZERO };
                 self.note_obstacle(error.to_string(), now + delay);
-                self.retry_at = now + self.backoff.next_delay();
+                self.staging.postpone(now);
             }
         }
     }
@@ -450,7 +394,8 @@ impl Updater {
             self.contact.since = now;
         }
         // A rollout can take days, so a node that only waits for its end asks rarely.
-        let is_waiting = trial.is_some_and(Trial::is_proven) && result.is_some_and(|contact| !contact.is_stable);
+        let is_assigned = trial.is_some_and(|trial| trial.selection == *self.wanted());
+        let is_waiting = trial.is_some_and(Trial::is_proven) && result.is_some_and(|it| !it.is_stable || !is_assigned);
         self.contact.next_test = now + if is_waiting { self.timeout() / 2 } else { self.test_interval() };
         self.contact.failures = if result.is_some() { 0 } else { self.contact.failures.saturating_add(1) };
         self.contact.last = result.map(|contact| (now, contact));
@@ -468,31 +413,32 @@ impl Updater {
                 self.note_obstacle(detail, now + self.timeout() / 2);
             }
         }
-        self.retry_at = now + TURN_POLL_INTERVAL;
+        self.turn_at = now + TURN_POLL_INTERVAL;
     }
 
     /// Records whether [`Action::EndTurn`] has succeeded.
     pub fn record_end_of_turn(&mut self, has_ended: bool, now: Instant) {
         match has_ended {
             true => self.turn = TurnState::NotHeld,
-            false => (self.turn, self.retry_at) = (TurnState::Unknown, now + TURN_POLL_INTERVAL),
+            false => (self.turn, self.turn_at) = (TurnState::Unknown, now + TURN_POLL_INTERVAL),
         }
     }
 
     /// Records the result of [`Action::Store`].
     pub fn record_storing(&mut self, result: Result<(), String>, now: Instant) {
         match result {
-            Ok(()) => (self.stored, self.obstacle, self.backoff) = (self.record.clone(), None, RETRY_BACKOFF),
-            // The supervisor starts a trial only if it can write, so a restart still ends this one.
-            Err(_) if self.must_restart && self.record.trial.is_none() => self.stored = self.record.clone(),
+            Ok(()) => (self.stored, self.store_error, self.storing) = (self.record.clone(), None, Retry::AT_ONCE),
+            // The supervisor starts a trial only if it can write, so a restart ends one even if it is still stored.
+            Err(_) if self.must_restart && (self.record.trial.is_none() || self.record.trial == self.stored.trial) => {
+                self.stored = self.record.clone();
+            }
             Err(error) => {
                 if std::mem::take(&mut self.must_restart) {
-                    self.record.trial.clone_from(&self.stored.trial);
-                    self.record.trial.take_if(|trial| trial.selection != self.launch.selection);
-                    self.expire_turn();
+                    self.record.trial = self.replaced_trial.take();
                 }
-                self.note_obstacle(StageError::Shortage(error).to_string(), now);
-                self.retry_at = now + self.backoff.next_delay();
+                self.expire_turn();
+                self.store_error = Some(StageError::Shortage(error));
+                self.storing.postpone(now);
             }
         }
     }
@@ -514,11 +460,13 @@ impl Updater {
     fn problem_detail(&self, now: Instant) -> Option<String> {
         let (wanted, running) = (self.wanted(), &self.launch.selection);
         let obstacle = self.obstacle.as_ref().filter(|obstacle| obstacle.reported_from <= now);
-        let (subject, predicate) = match (&self.target, obstacle, &self.record.failure, &self.launch.mode) {
+        let obstacle = self.store_error.as_ref().map(ToString::to_string).or(obstacle.map(|it| it.detail.clone()));
+        let is_proven = wanted == running && self.record.trial.as_ref().is_some_and(Trial::is_proven);
+        let reason = match (&self.target, obstacle, &self.record.failure, &self.launch.mode) {
             (Err(rejection), ..) => return Some(rejection.to_string()),
-            (_, Some(Obstacle { detail, .. }), ..) => return Some(format!("{} {detail}", wanted.title())),
-            (_, _, Some(failure), _) => (wanted, &failure.reason),
-            (_, _, _, LaunchMode::LastResort(reason)) if *wanted == self.record.confirmed => (wanted, reason),
+            (_, Some(detail), ..) => return Some(format!("{} {detail}", wanted.title())),
+            (_, _, Some(failure), _) if !is_proven => &failure.reason,
+            (_, _, _, LaunchMode::LastResort(reason)) if *wanted == self.record.confirmed => reason,
             _ => return None,
         };
         let outlook = match (wanted == running, self.next_attempt()) {
@@ -526,6 +474,6 @@ impl Updater {
             (false, Some(_)) => format!("runs {}", running.title()),
             (false, None) => format!("runs {} until the next revision", running.title()),
         };
-        Some(format!("{} {predicate}; the node {outlook}", subject.title()))
+        Some(format!("{} {reason}; the node {outlook}", wanted.title()))
     }
 }
