@@ -148,6 +148,10 @@ real-pipeline SITES="50": build
 real-shops SHOPS="20": plugins build
     SHOPS={{SHOPS}} cargo test --workspace --test suite init::fleet::
 
+# Update SITES real sites, and undo bad releases. SECOND_BUILD=path updates to that binary instead of a script.
+real-updates SITES="20": build
+    SITES={{SITES}} cargo test --workspace --test suite -- --test-threads 1 updates::fleet::
+
 # Simulate gossip among MEMBERS agents and print the timings. 5,000 members need several minutes and 8 GB of memory.
 gossip MEMBERS="1000":
     GOSSIP_MEMBERS={{MEMBERS}} cargo test --release -p sim --test simulations -- --nocapture --test-threads 1 gossip::

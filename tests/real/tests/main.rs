@@ -99,6 +99,7 @@ mod supervised;
 mod template;
 mod template_reloads;
 mod tidy;
+mod updates;
 mod views;
 mod wan_repairs;
 mod watch;

@@ -1,0 +1,145 @@
+//! What one node accepts, and how its supervisor behaves.
+
+use agent_core::fleet::blob::BlobRef;
+use agent_core::fleet::desired::{Assignment, Item, ItemKind, Revision};
+use agent_core::fleet::release::Part;
+use real::http::request;
+use rustix::process::Signal;
+use serde_json::json;
+
+use super::*;
+
+const QUICK: [&str; 3] = ["-stages=1", "-wait=1s", "-timeout=10s"];
+
+fn start_shop() -> (Hub, Node) {
+    let hub = Hub::start();
+    let node = hub.start_site("shop", 1, 0, true).remove(0);
+    hub.wait_until_healthy(1);
+    (hub, node)
+}
+
+/// Assigns any text as a release, as a compromised hub could. `fleet apply` would refuse it.
+fn assign_unchecked(hub: &Hub, part: Part, text: &str) {
+    let put = |path: &str, body: &[u8]| {
+        let response = request(hub.agent.address, "PUT", path, body);
+        assert_eq!(response.status, 200, "{path}: {}", String::from_utf8_lossy(&response.body));
+        serde_json::from_slice::<Value>(&response.body).expect("JSON")
+    };
+    let upload = |content: &[u8]| {
+        let blob = BlobRef::of(content);
+        put(&format!("/v1/fleet/blob/{}?size={}&offset=0", blob.digest, blob.size), content);
+        blob
+    };
+    let item = Item { kind: ItemKind::Key, name: part.key().to_owned(), content: upload(text.as_bytes()) };
+    let assignment = Assignment { name: "all".to_owned(), items: vec![item], ..Assignment::default() };
+    let manifest = upload(&Revision::new(0, vec![assignment]).manifest());
+    let base = get(hub.agent.address, "/v1/fleet/rollout")["Stable"].take();
+    let header = put("/v1/fleet/revision", json!({"Manifest": manifest, "Base": base}).to_string().as_bytes());
+    let (has_started, output) = hub.agent.run_cli(&["rollout", "start", "-detach", &header["ID"].to_string()]);
+    assert!(has_started, "{output}");
+}
+
+#[test]
+fn a_node_rejects_unsigned_altered_foreign_and_replayed_releases_and_follows_a_key_rotation() {
+    let (hub, mut node) = start_shop();
+    let (successor, fragment) = (Publisher::generate(), |name: &str| format!("node_meta {{ release = {name:?} }}"));
+    let text_of = |directory: PathBuf| fs::read_to_string(directory.join("release.json")).unwrap();
+    let old = text_of(hub.publish("old", hub.publisher.release().fragment(&fragment("old"))));
+    let foreign = text_of(hub.publish("foreign", successor.release().fragment(&fragment("foreign"))));
+    let elsewhere = hub.publisher.release().fragment(&fragment("elsewhere")).argument("-sites=depot-*");
+    let elsewhere = text_of(hub.publish("elsewhere", elsewhere));
+    let mut unsigned: Value = serde_json::from_str(&old).unwrap();
+    unsigned["Signatures"] = Value::Array(Vec::new());
+    for (text, problem) in [
+        (unsigned.to_string(), "release old is not signed: "),
+        (old.replace("\\\"old\\\"", "\\\"new\\\""), "release new was altered"),
+        (foreign, "release foreign is not signed with a trusted key"),
+        (elsewhere, "release elsewhere is signed only for other sites"),
+    ] {
+        assign_unchecked(&hub, Part::Config, &text);
+        hub.wait_for_problem("shop", problem);
+    }
+    assert_eq!(node.count_lines("restarting the agent"), 0);
+
+    let trust = |publisher: &Publisher| format!("-trust={}", publisher.public_key());
+    let both = hub.publisher.release().fragment(&fragment("both")).argument(&trust(&hub.publisher));
+    hub.publish("both", both.argument(&trust(&successor)));
+    assert_eq!(hub.apply("both", &QUICK).0, Some(0));
+    node.wait_for_confirmation("both");
+    hub.apply("old", &["-detach"]);
+    hub.wait_for_problem("shop", "release old is not newer than the confirmed one");
+
+    hub.publish("rotated", successor.release().fragment(&fragment("rotated")).argument(&trust(&successor)));
+    assert_eq!(hub.apply("rotated", &QUICK).0, Some(0));
+    node.wait_for_confirmation("rotated");
+    hub.publish("stolen", hub.publisher.release().fragment(&fragment("stolen")));
+    hub.apply("stolen", &["-detach"]);
+    hub.wait_for_problem("shop", "release stolen is not signed with a trusted key");
+
+    // A withdrawal is no downgrade.
+    hub.apply_text("assignment \"all\" { keys \"a/\" { values = { b = \"c\" } } }", &["-detach"]);
+    hub.wait_until_healthy(1);
+    node.wait_for_release("rotated");
+    assert_eq!(node.count_lines("restarting the agent"), 2);
+}
+
+#[test]
+fn a_node_without_a_release_key_installs_nothing() {
+    let hub = Hub::start();
+    let node = hub.start_site("shop", 1, 0, false).remove(0);
+    hub.wait_until_healthy(1);
+    hub.publish("next", hub.publisher.release().script(&working_script()));
+    let (code, output) = hub.apply("next", &QUICK);
+    assert!(code == Some(2) && output.contains("set fleet.release_keys"), "{output}");
+    assert!(!node.releases().join("record.json").exists());
+}
+
+#[test]
+fn a_fragment_permits_a_command_and_an_undo_before_the_last_gate_takes_it_back() {
+    let (hub, node) = start_shop();
+    hub.publish("permit", hub.publisher.release().fragment(r#"fleet { commands { probe = "true" } }"#));
+    hub.apply("permit", &["-stages=1", "-wait=1h", "-timeout=10s", "-detach"]);
+    node.wait_for_release("permit");
+    hub.wait_until_healthy(1);
+    assert!(hub.agent.run_cli(&["rollout", "undo"]).0);
+    node.wait_for_release("");
+    hub.wait_until_healthy(1);
+
+    assert_eq!(hub.apply("permit", &QUICK).0, Some(0));
+    let check = r#"assignment "all" { release = "permit" check { name = "probe" args = ["probe"] interval = "1s" } }"#;
+    let (code, output) = hub.apply_text(check, &QUICK);
+    assert_eq!(code, Some(0), "{output}");
+    assert_eq!(node.try_get("/v1/agent/checks").unwrap()["probe"]["Status"], "passing");
+}
+
+#[test]
+fn the_supervisor_forwards_signals_and_falls_back_to_the_installed_binary() {
+    let (hub, node) = start_shop();
+    hub.publish("next", hub.publisher.release().script(&working_script()));
+    assert_eq!(hub.apply("next", &QUICK).0, Some(0));
+    node.wait_for_confirmation("next");
+
+    let mut node = node.restart();
+    node.wait_for_release("next");
+    node.agent.signal(Signal::HUP);
+    node.agent.wait_for_line("Configuration reload complete");
+
+    let id = read_json(&node.releases().join("record.json"))["Confirmed"]["Agent"]["ID"].take();
+    let binary = node.releases().join(id.as_str().unwrap().trim_start_matches("sha256:")).join("lictor");
+    fs::write(&binary, "#!/bin/sh\nexit 9\n").unwrap();
+    let node = node.restart();
+    hub.wait_for_problem("shop", "release next exited with status 9; the node runs the installed version");
+
+    node.agent.signal(Signal::TERM);
+    let (code, output) = node.agent.wait();
+    assert!(code == 1 && output.contains("shutdown complete"), "{output}");
+}
+
+#[test]
+fn a_newer_installed_version_wins() {
+    let (hub, mut node) = start_shop();
+    hub.publish("ancient", hub.publisher.release().script("#!/bin/sh\nexit 1\n").version("0.1.0"));
+    let (code, output) = hub.apply("ancient", &QUICK);
+    assert_eq!(code, Some(0), "{output}");
+    assert_eq!(node.count_lines("release: "), 0);
+}
