@@ -12,13 +12,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_compat::duration::format_ms;
-use agent_core::digest::Digest;
 use agent_core::fleet::blob::BlobRef;
 use agent_core::fleet::release::{Candidate, Launch, Package, ReleaseFile, Selection, StageError};
 use agent_endpoints::Api;
 use agent_endpoints::fleet::release::{DownloadError, discard, download, stored_bytes};
 use agent_runtime::disk_space::available_bytes;
 use agent_runtime::process_group::ProcessGroup;
+use agent_runtime::release_files::measure;
 use rustix::io::Errno;
 use tokio::io::AsyncReadExt;
 
@@ -166,18 +166,8 @@ fn find_missing_files(wanted: Vec<(PathBuf, ReleaseFile)>, local: &[PathBuf]) ->
 }
 
 fn has_content(path: &Path, content: &BlobRef) -> bool {
-    let digest = || {
-        let (mut file, mut buffer) = (File::open(path)?, vec![0; BUFFER_BYTES]);
-        let mut context = ring::digest::Context::new(&ring::digest::SHA256);
-        loop {
-            match file.read(&mut buffer)? {
-                0 => return io::Result::Ok(Digest::finish(context)),
-                length => context.update(&buffer[..length]),
-            }
-        }
-    };
     fs::metadata(path).is_ok_and(|file| file.is_file() && file.len() == content.size)
-        && digest().is_ok_and(|digest| digest == content.digest)
+        && File::open(path).and_then(measure).is_ok_and(|found| found == *content)
 }
 
 impl MissingFile {

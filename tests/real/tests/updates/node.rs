@@ -1,11 +1,6 @@
 //! What one node accepts, and how its supervisor behaves.
 
-use agent_core::fleet::blob::BlobRef;
-use agent_core::fleet::desired::{Assignment, Item, ItemKind, Revision};
-use agent_core::fleet::release::Part;
-use real::http::request;
 use rustix::process::Signal;
-use serde_json::json;
 
 use super::*;
 
@@ -18,25 +13,11 @@ fn start_shop() -> (Hub, Node) {
     (hub, node)
 }
 
-/// Assigns any text as a release, as a compromised hub could. `fleet apply` would refuse it.
-fn assign_unchecked(hub: &Hub, part: Part, text: &str) {
-    let put = |path: &str, body: &[u8]| {
-        let response = request(hub.agent.address, "PUT", path, body);
-        assert_eq!(response.status, 200, "{path}: {}", String::from_utf8_lossy(&response.body));
-        serde_json::from_slice::<Value>(&response.body).expect("JSON")
-    };
-    let upload = |content: &[u8]| {
-        let blob = BlobRef::of(content);
-        put(&format!("/v1/fleet/blob/{}?size={}&offset=0", blob.digest, blob.size), content);
-        blob
-    };
-    let item = Item { kind: ItemKind::Key, name: part.key().to_owned(), content: upload(text.as_bytes()) };
-    let assignment = Assignment { name: "all".to_owned(), items: vec![item], ..Assignment::default() };
-    let manifest = upload(&Revision::new(0, vec![assignment]).manifest());
-    let base = get(hub.agent.address, "/v1/fleet/rollout")["Stable"].take();
-    let header = put("/v1/fleet/revision", json!({"Manifest": manifest, "Base": base}).to_string().as_bytes());
-    let (has_started, output) = hub.agent.run_cli(&["rollout", "start", "-detach", &header["ID"].to_string()]);
-    assert!(has_started, "{output}");
+/// Assigns any text as a release, as a compromised hub could. The `release` field would refuse it.
+fn assign_unchecked(hub: &Hub, text: &str) {
+    let keys = format!(r#"assignment "all" {{ keys "lictor-release/" {{ values = {{ config = {text:?} }} }} }}"#);
+    let (code, output) = hub.apply_text(&keys, &["-detach"]);
+    assert_eq!(code, Some(0), "{output}");
 }
 
 #[test]
@@ -56,7 +37,7 @@ fn a_node_rejects_unsigned_altered_foreign_and_replayed_releases_and_follows_a_k
         (foreign, "release foreign is not signed with a trusted key"),
         (elsewhere, "release elsewhere is signed only for other sites"),
     ] {
-        assign_unchecked(&hub, Part::Config, &text);
+        assign_unchecked(&hub, &text);
         hub.wait_for_problem("shop", problem);
     }
     assert_eq!(node.count_lines("restarting the agent"), 0);
