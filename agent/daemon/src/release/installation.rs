@@ -48,7 +48,7 @@ pub(crate) fn update_dependencies(config: &Config, restart: Arc<Notify>) -> Resu
     }
     let handover = Handover::current().cloned().unwrap_or_else(|| Handover::of_installed_binary(directory));
     let node = NodeFacts {
-        site: config.datacenter.clone(),
+        site: config.identity.datacenter.clone(),
         is_server: config.server.enabled,
         platform: format!("{}-{FLAVOR}", std::env::consts::ARCH),
         configured_keys: config.release_keys.clone(),

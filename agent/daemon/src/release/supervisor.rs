@@ -161,13 +161,14 @@ impl SupervisorLoop {
         };
         let (mut record, mut message, mut kill_reason) = (record.clone(), [0; 64], None);
         loop {
+            let (kill_at, _) = agent.deadline(&record);
             let event = tokio::select! {
                 biased;
                 Ok(length) = agent.notifications.recv(&mut message) => Event::Notified(State::parse(&message[..length])),
                 signal = self.signals.next() => Event::Signaled(signal),
                 status = agent.child.wait() => Event::Exited(status),
                 () = watchdog_tick(&mut self.beats) => Event::Beat,
-                () = sleep_until(deadline(agent.timers(), &record).0), if kill_reason.is_none() => Event::Deadline,
+                () = sleep_until(kill_at), if kill_reason.is_none() => Event::Deadline,
             };
             match event {
                 Event::Notified(state) => state.into_iter().for_each(|state| agent.note(state, &self.manager)),
@@ -184,7 +185,7 @@ impl SupervisorLoop {
                     // The agent may have proven or confirmed its trial since.
                     record = self.handover.directory.load_record();
                     record.trial.take_if(|trial| trial.selection != self.handover.launch.selection);
-                    let (at, reason) = deadline(agent.timers(), &record);
+                    let (at, reason) = agent.deadline(&record);
                     if at <= Instant::now() {
                         drop(ProcessGroup::led_by(&agent.child));
                         kill_reason = Some(reason);
@@ -192,18 +193,6 @@ impl SupervisorLoop {
                 }
             }
         }
-    }
-}
-
-/// Returns when an agent must be killed, and why.
-fn deadline((started, last_notified, is_running): (Instant, Instant, bool), record: &Record) -> (Instant, String) {
-    let text = |limit: Duration| format_ms(limit.as_secs() * 1000);
-    let silence = Supervisor::silence_limit(record, is_running);
-    match Supervisor::proof_limit(record) {
-        Some(limit) if started + limit < last_notified + silence => {
-            (started + limit, format!("did not reach the hub for {}", text(limit)))
-        }
-        Some(_) | None => (last_notified + silence, format!("hung for {}", text(silence))),
     }
 }
 
@@ -224,8 +213,16 @@ impl AgentProcess {
         })
     }
 
-    fn timers(&self) -> (Instant, Instant, bool) {
-        (self.started, self.last_notified, self.state == Some(State::Ready))
+    /// Returns when the agent must be killed, and why.
+    fn deadline(&self, record: &Record) -> (Instant, String) {
+        let text = |limit: Duration| format_ms(limit.as_secs() * 1000);
+        let silence = Supervisor::silence_limit(record, self.state == Some(State::Ready));
+        match Supervisor::proof_limit(record) {
+            Some(limit) if self.started + limit < self.last_notified + silence => {
+                (self.started + limit, format!("did not reach the hub for {}", text(limit)))
+            }
+            Some(_) | None => (self.last_notified + silence, format!("hung for {}", text(silence))),
+        }
     }
 
     fn note(&mut self, state: State, manager: &ServiceManager) {
