@@ -82,8 +82,8 @@ impl Record {
             if self.confirmed.get(part).as_ref() != Some(&reference) {
                 let is_superseded = part == Part::Agent && reference.is_superseded_by(&node.installed_version);
                 let runs_newer_package = is_superseded && self.confirmed.agent.is_none();
-                // The same holds for a confirmed release that a newer package has replaced.
-                if runs_newer_package && release.manifest.sequence == self.sequences.agent {
+                // The same holds for an earlier release that the node skips because its package is newer.
+                if runs_newer_package && release.manifest.sequence <= self.sequences.agent.max(self.sequences.config) {
                     continue;
                 }
                 verify_signature(&release, self.trusted_keys(&node.configured_keys), first_key)?;

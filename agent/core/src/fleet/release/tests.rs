@@ -1,1 +1,259 @@
-//! Tests of the rules for releases.
+//! Tests of acceptance, manifests, the turn and the stored formats. The simulator tests the updater and the supervisor.
+
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use super::*;
+use crate::Instant;
+use crate::fleet::blob::BlobRef;
+use crate::plugin::signature::SigningKey;
+use crate::state::tables::DocumentOp;
+use crate::state::{Command, Proposal, Reply, State, apply};
+
+#[test]
+fn a_node_rejects_what_is_not_validly_signed_for_it() {
+    let record = confirm(Record::default(), &both(&manifest(5), &[1]));
+    let changed = |change: fn(&mut Manifest)| {
+        let mut manifest = manifest(6);
+        change(&mut manifest);
+        sign(&manifest, &[1])
+    };
+    let name = || "r6".to_owned();
+    for (text, expected) in [
+        (sign(&manifest(6), &[]), Rejection::Unsigned { name: name() }),
+        (sign(&manifest(6), &[2]), Rejection::UnknownKey { name: name(), expected: key(1) }),
+        (sign(&manifest(7), &[1]).replace("r7", "r6"), Rejection::Altered { name: name() }),
+        (
+            changed(|it| it.sites = vec!["depot-*".into()]),
+            Rejection::OtherSites { name: name(), site: "shop-1".into() },
+        ),
+        (changed(|it| it.builds.clear()), Rejection::MissingPart { name: name(), part: Part::Agent }),
+        (changed(|it| it.sequence = 5), Rejection::Replayed { name: name(), confirmed: 5 }),
+        (changed(|it| it.version = "0.0.9".into()), Rejection::Superseded { name: name(), installed: "0.1.0".into() }),
+        (
+            changed(|it| it.builds = [("other".into(), build())].into()),
+            Rejection::MissingPlatform { name: name(), platform: "arm-edge".into() },
+        ),
+    ] {
+        assert_eq!(record.accept(&agent(text), &node()), Err(expected));
+    }
+    let valid = agent(changed(|it| it.sites = vec!["shop-*".into()]));
+    assert_eq!(accepted(&record, &valid, &node()), "r6+r5");
+    assert_eq!(record.accept(&valid, &NodeFacts { configured_keys: Vec::new(), ..node() }), Err(Rejection::Disabled));
+    assert!(matches!(record.accept(&agent(String::new()), &node()), Err(Rejection::Invalid(_))));
+}
+
+#[test]
+fn each_part_has_its_own_sequence_and_keeps_its_release_when_it_is_withdrawn() {
+    let record = confirm(Record::default(), &config(sign(&manifest(9), &[1])));
+    assert_eq!(accepted(&record, &agent(sign(&manifest(3), &[1])), &node()), "r3+r9");
+    assert_eq!(accepted(&record, &AssignedReleases::default(), &node()), "r9");
+    let replayed = record.accept(&both(&manifest(3), &[1]), &node());
+    assert_eq!(replayed, Err(Rejection::Replayed { name: "r3".into(), confirmed: 9 }));
+}
+
+#[test]
+fn a_confirmed_release_replaces_the_keys_until_the_configuration_has_other_keys() {
+    let rotation = config(sign(&Manifest { trusted_keys: vec![key(2)], ..manifest(5) }, &[1]));
+    let record = confirm(Record::default(), &rotation);
+    assert_eq!(accepted(&record, &rotation, &node()), "r5");
+    assert_eq!(accepted(&record, &both(&manifest(6), &[1, 2]), &node()), "r6");
+    let with_old_key = record.accept(&both(&manifest(6), &[1]), &node());
+    assert_eq!(with_old_key, Err(Rejection::UnknownKey { name: "r6".into(), expected: key(2) }));
+    assert_eq!(record.trusted_keys(&[key(3)]), [key(3)]);
+
+    // An older release of the other part cannot bring the old key back.
+    let record = confirm(record, &agent(sign(&Manifest { trusted_keys: vec![key(1)], ..manifest(4) }, &[2])));
+    assert_eq!(record.trusted_keys(&[key(1)]), [key(2)]);
+}
+
+#[test]
+fn a_newer_package_replaces_the_binary_but_not_the_fragment() {
+    let release = both(&Manifest { trusted_keys: vec![key(2)], ..manifest(5) }, &[1]);
+    let mut record = confirm(Record::default(), &release);
+    let launch = Supervisor::new("0.7.0").next_launch(&mut record);
+    assert!(launch.selection.agent.is_none() && launch.selection.config.is_some());
+    let node = NodeFacts { installed_version: "0.7.0".into(), ..node() };
+    for assigned in [release, agent(sign(&manifest(6), &[2]))] {
+        assert_eq!(record.accept(&assigned, &node).unwrap().selection, launch.selection);
+    }
+    assert_eq!(accepted(&record, &agent(sign(&manifest(7), &[2])), &node), "r7+r5");
+    assert_eq!(record.accept(&agent(sign(&manifest(6), &[])), &node), Err(Rejection::Unsigned { name: "r6".into() }));
+}
+
+#[test]
+fn an_invalid_manifest_is_rejected() {
+    let huge = ReleaseFile { content: BlobRef { size: FILE_BYTES_MAX + 1, ..file().content }, ..file() };
+    let escaping = Build { plugins: [("../x".into(), file())].into(), ..build() };
+    for (manifest, expected) in [
+        (Manifest { name: "a b".into(), ..manifest(1) }, ManifestError::Name),
+        (Manifest { name: "a".repeat(41), ..manifest(1) }, ManifestError::Name),
+        (manifest(0), ManifestError::Sequence),
+        (Manifest { builds: [].into(), config: None, ..manifest(1) }, ManifestError::Empty),
+        (Manifest { version: "1".into(), ..manifest(1) }, ManifestError::Version("1".into())),
+        (Manifest { builds: [("a".into(), escaping)].into(), ..manifest(1) }, ManifestError::FileName("../x".into())),
+        (Manifest { config: Some(huge), ..manifest(1) }, ManifestError::FileSize),
+        (Manifest { sites: vec!["a".repeat(SIGNED_RELEASE_BYTES_MAX)], ..manifest(1) }, ManifestError::TooLarge),
+    ] {
+        assert_eq!(SignedRelease::sign(&manifest, &[]), Err(expected));
+    }
+    let with_restriction = sign(&manifest(1), &[1]).replace(r#"{\"Name"#, r#"{\"Expires\":1,\"Name"#);
+    assert!(matches!(SignedRelease::parse(&with_restriction), Err(ManifestError::Malformed(_))));
+}
+
+#[test]
+fn one_server_has_the_turn_until_it_ends_it_or_stays_down() {
+    let (mut state, mut queue) = (State::default(), TurnQueue::default());
+    let [first, second] = ["a", "b"].map(|node| queue.decide(&state, node, &voters("abcde", ""), Instant::START));
+    let (TurnDecision::Take(first), TurnDecision::Take(second)) = (first, second) else { panic!("the turn is free") };
+    assert!(write(&mut state, first) && !write(&mut state, second));
+    assert!(end_turn_ops(&state, "b").is_empty());
+
+    let mut may_take = |state: &State, down, minutes: u64| {
+        let now = Instant::from_start(Duration::from_secs(60 * minutes));
+        queue.decide(state, "b", &voters("abcde", down), now) != TurnDecision::Wait
+    };
+    let history = [("", 60), ("a", 61), ("", 70), ("a", 71), ("a", 85), ("a", 86)];
+    assert_eq!(
+        history.map(|(down, minutes)| may_take(&state, down, minutes)),
+        [false, false, false, false, false, true]
+    );
+    let end = end_turn_ops(&state, "a");
+    assert!(write(&mut state, end) && may_take(&state, "", 87));
+}
+
+#[test]
+fn a_server_does_not_restart_if_the_quorum_needs_it() {
+    for (all, down, is_safe) in [
+        ("a", "", true),
+        ("ab", "", true),
+        ("abc", "c", false),
+        ("abcd", "d", false),
+        ("abcde", "e", true),
+        ("abcde", "de", false),
+    ] {
+        let decision = TurnQueue::default().decide(&State::default(), "a", &voters(all, down), Instant::START);
+        let is_unsafe = decision == TurnDecision::Unsafe(down.chars().map(String::from).collect());
+        assert_eq!(is_unsafe, !is_safe, "{all} without {down}");
+    }
+}
+
+/// The supervisors of all earlier versions read and write these formats. Only add fields that can be lost.
+#[test]
+fn the_record_and_the_launch_keep_their_format() {
+    let keys = json!(["AQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQE="]);
+    let id = format!("sha256:{}", "ab".repeat(32));
+    let release = json!({ "ID": id, "Name": "r", "Sequence": 2, "Version": "0.8.0", "TrustedKeys": keys });
+    let selection = json!({ "Agent": release, "Config": null });
+    assert_round_trip::<Record>(json!({
+        "Confirmed": selection,
+        "Trial": {
+            "Selection": selection,
+            "Compatibility": { "Level": 10, "DiskFormat": 2 },
+            "TimeoutSeconds": 600,
+            "NeedsOwnConnection": true,
+            "IsProven": false,
+            "Starts": 1,
+        },
+        "Failure": { "Selection": selection, "Reason": "hung", "Attempts": 2, "Faults": 1, "Revision": 7 },
+        "Sequences": { "Agent": 2, "Config": 0 },
+        "Rotation": { "Replaced": keys, "Keys": keys, "Sequence": 2 },
+    }));
+    for mode in [json!("Confirmed"), json!("Trial"), json!({ "LastResort": "hung" })] {
+        assert_round_trip::<Launch>(json!({ "Selection": selection, "Mode": mode }));
+    }
+    assert_eq!(serde_json::from_str::<Record>(r#"{"Later": 1}"#).unwrap(), Record::default());
+}
+
+fn assert_round_trip<T: serde::Serialize + serde::de::DeserializeOwned>(golden: Value) {
+    let value: T = serde_json::from_str(&golden.to_string()).expect("the format is readable");
+    assert_eq!(json!(value), golden);
+}
+
+fn signing_key(number: u8) -> SigningKey {
+    SigningKey::from_seed(&[number; 32]).0
+}
+
+fn key(number: u8) -> ReleaseKey {
+    ReleaseKey(signing_key(number).public())
+}
+
+fn node() -> NodeFacts {
+    NodeFacts {
+        site: "shop-1".into(),
+        is_server: false,
+        platform: "arm-edge".into(),
+        configured_keys: vec![key(1)],
+        installed_version: "0.1.0".into(),
+        compatibility: Compatibility { level: 1, disk_format: 1 },
+    }
+}
+
+fn file() -> ReleaseFile {
+    ReleaseFile { content: BlobRef::of(b"content"), packages: Vec::new() }
+}
+
+fn build() -> Build {
+    Build { binary: file(), plugins: [].into() }
+}
+
+/// A release with both parts. Its name and its version contain the sequence number.
+fn manifest(sequence: u64) -> Manifest {
+    let (name, version, builds) = (format!("r{sequence}"), format!("0.{sequence}.0"), [(node().platform, build())]);
+    Manifest { name, sequence, version, builds: builds.into(), config: Some(file()), ..Manifest::default() }
+}
+
+fn sign(manifest: &Manifest, keys: &[u8]) -> String {
+    SignedRelease::sign(manifest, &Vec::from_iter(keys.iter().copied().map(signing_key))).expect("a valid manifest")
+}
+
+fn agent(text: String) -> AssignedReleases {
+    PerPart { agent: Some(text), config: None }
+}
+
+fn config(text: String) -> AssignedReleases {
+    PerPart { agent: None, config: Some(text) }
+}
+
+fn both(manifest: &Manifest, keys: &[u8]) -> AssignedReleases {
+    PerPart { agent: Some(sign(manifest, keys)), config: Some(sign(manifest, keys)) }
+}
+
+fn accepted(record: &Record, assigned: &AssignedReleases, node: &NodeFacts) -> String {
+    record.accept(assigned, node).expect("valid releases").selection.name().unwrap_or_default()
+}
+
+/// Runs agents on which every action succeeds, until one has nothing left to do.
+fn confirm(mut record: Record, releases: &AssignedReleases) -> Record {
+    let mut now = Instant::START;
+    loop {
+        let launch = Supervisor::new("0.1.0").next_launch(&mut record);
+        let mut updater = Updater::new(node(), launch, record, now);
+        updater.assign(Assignment { revision: 1, timeout: Duration::from_secs(60), releases: releases.clone() }, now);
+        record = loop {
+            match updater.step(now) {
+                Action::Wait(None) => return updater.stored_record().clone(),
+                Action::Wait(Some(until)) => now = until,
+                Action::Stage(_) => updater.record_staging(Ok(()), now),
+                Action::Test { .. } => {
+                    updater.record_test(Some(HubContact { is_stable: true, ..Default::default() }), now)
+                }
+                Action::Store(_) => updater.record_storing(Ok(()), now),
+                Action::Restart => break updater.stored_record().clone(),
+                Action::TakeTurn | Action::EndTurn => unreachable!("only servers take turns"),
+            }
+        };
+    }
+}
+
+/// Voters with names of one letter.
+fn voters(all: &str, down: &str) -> Vec<(String, bool)> {
+    all.chars().map(|name| (name.into(), !down.contains(name))).collect()
+}
+
+fn write(state: &mut State, ops: Vec<DocumentOp>) -> bool {
+    let index = state.index + 1;
+    let proposal = Proposal { id: index.into(), now_ms: 0, command: Command::Documents(ops) };
+    apply(state, index, &proposal).reply != Reply::Bool(false)
+}

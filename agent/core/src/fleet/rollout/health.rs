@@ -267,6 +267,23 @@ mod tests {
         }
     }
 
+    #[test]
+    fn a_new_problem_with_a_release_fails_a_site_before_it_has_converged() {
+        let with_problem = |name: &str| {
+            let mut report = Report { converged: false, ..report_with_critical_checks(0..1) };
+            let problem = &mut report.problems[0];
+            (problem.kind, problem.name, problem.detail) = (ProblemKind::Definition, name.into(), "it hung".into());
+            report
+        };
+        let [old, new] = ["1", "2"].map(|suffix| with_problem(&format!("{}{suffix}", release::PROBLEM_PREFIX)));
+        let baseline = Baseline::of(&old, &Attribution::default(), 1);
+        let condition = |revision, report: &Report| baseline.condition(revision, Some(report), Peers::default());
+        assert_eq!(condition(2, &new), Condition::Rejected("on node box, it hung".into()));
+        assert_eq!(condition(3, &new), Condition::Updating, "the problem is about another revision");
+        assert_eq!(condition(2, &old), Condition::Updating, "the site had the problem before");
+        assert_eq!(condition(2, &with_problem("web")), Condition::Updating, "the problem is not about a release");
+    }
+
     /// The report of a site that runs revision 2, and whose checks with these numbers are critical.
     fn report_with_critical_checks(checks: Range<u32>) -> Report {
         let problem = |number| Problem {
