@@ -133,6 +133,9 @@ fleets COUNT="300" FIRST="0": (_seeds "fleet::seeded_faults" COUNT FIRST)
 # Simulate staged rollouts with power cuts: COUNT seeds starting at FIRST.
 rollouts COUNT="300" FIRST="0": (_seeds "rollout::a_rollout_loses_no_progress_and_skips_no_stage_gate_during_power_cuts" COUNT FIRST)
 
+# Simulate the rules for releases, with flawed releases, faults and a hostile hub: COUNT seeds starting at FIRST.
+updates COUNT="300" FIRST="0": (_seeds "update::seeded_faults" COUNT FIRST)
+
 # Simulate bad revisions, absent nodes, restores, relabeling and windows: COUNT seeds starting at FIRST.
 strandings COUNT="500" FIRST="0": (_seeds "stranding::seeded_faults" COUNT FIRST)
 

@@ -3,7 +3,7 @@
 //! The simulations are [`world`] (one agent), [`cluster`] (Raft servers), [`agents`] (one datacenter), [`week`] (host
 //! failures at a small site), [`power_cut`] (the mesh of a site without power), [`federation`] (several datacenters),
 //! [`fleet`] (a hub and its sites), [`anti_entropy`] (the catalog after outages) and [`gossip`] (large gossip pools).
-//! [`certificates`] rotates CAs and revokes nodes.
+//! [`certificates`] rotates CAs and revokes nodes, and [`update`] drives the rules for releases.
 //! They share the simulated [`disk`], the HTTP [`client`], the [`invariants`] and the [`trace`]. See `README.md` for how
 //! to run them.
 
@@ -27,5 +27,6 @@ pub mod runtime;
 pub mod seeds;
 pub mod site_clients;
 pub mod trace;
+pub mod update;
 pub mod week;
 pub mod world;

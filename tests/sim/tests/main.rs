@@ -14,4 +14,5 @@ mod raft;
 mod rollout;
 mod site_clients;
 mod stranding;
+mod update;
 mod week;

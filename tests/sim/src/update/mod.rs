@@ -1,0 +1,172 @@
+//! The rules for releases on virtual time, without the rest of the agent.
+//!
+//! The real `Updater`, `Supervisor` and `TurnQueue` are driven as the daemon drives them, with signed releases. The hub,
+//! the leader, the network and the disks are models. Time jumps from event to event, so a seed covers days.
+//!
+//! ```text
+//! plan.rs        the episodes of a seed, and the planted bugs
+//! hub.rs         the releases, and the revisions that assign them
+//! site.rs        the event loop, the faults, the leader and the uplink
+//! supervisor.rs  starts and watches a node's agent, and plays the flaws of releases
+//! agent.rs       performs the actions of the updater
+//! checks.rs      the invariants
+//! ```
+
+mod agent;
+mod checks;
+mod hub;
+mod plan;
+mod site;
+mod supervisor;
+
+use std::time::Duration;
+
+use agent_core::Instant;
+use agent_core::fleet::release::Part;
+use agent_core::state::State;
+
+use self::hub::Hub;
+pub use self::plan::{Bug, Change, Ending, Episode, Fault, Flaw, Forgery, Plan};
+use self::supervisor::Node;
+use crate::agents::clock::Clock;
+use crate::outside::SimRandom;
+use crate::trace::Trace;
+use crate::world::Report;
+
+const SECOND: Duration = Duration::from_secs(1);
+const MINUTE: Duration = Duration::from_secs(60);
+const HOUR: Duration = Duration::from_secs(3600);
+
+/// The time limit for each result. It allows for the longest delay between two attempts at a release.
+const WAIT_MAX: Duration = Duration::from_secs(12 * 3600);
+
+struct World<'a> {
+    plan: &'a Plan,
+    random: SimRandom,
+    clock: Clock,
+    trace: Trace,
+    hub: Hub,
+    /// The servers, and then the client agents.
+    nodes: Vec<Node>,
+    /// The site's replicated state, which holds the turn.
+    state: State,
+    /// The revision that the site's servers have applied.
+    applied: hub::Revision,
+    leader: Option<usize>,
+    /// The faults that have not begun.
+    faults: Vec<(Instant, Fault)>,
+    uplink_returns: Instant,
+    /// When the last of the faults that have begun ends.
+    faults_end: Instant,
+    /// When a server last went down for another reason than a planned restart.
+    server_lost: Instant,
+}
+
+/// Runs a plan.
+pub fn run(seed: u64, plan: &Plan) -> Report {
+    let clock = Clock::default();
+    let mut world = World {
+        plan,
+        random: SimRandom::new(seed),
+        trace: Trace::with_clock(&clock),
+        clock,
+        hub: Hub::default(),
+        nodes: (0..plan.servers + plan.clients).map(|number| Node::new(number, number < plan.servers)).collect(),
+        state: State::default(),
+        applied: hub::Revision::default(),
+        leader: None,
+        faults: Vec::new(),
+        uplink_returns: Instant::START,
+        faults_end: Instant::START,
+        server_lost: Instant::START,
+    };
+    let result = world.converge().and_then(|()| plan.episodes.iter().try_for_each(|episode| world.play(episode)));
+    let broken = result.and_then(|()| world.check_idle()).err().into_iter().collect();
+    Report { digest: world.trace.digest(), broken, tail: world.trace.tail() }
+}
+
+impl World<'_> {
+    fn play(&mut self, episode: &Episode) -> Result<(), String> {
+        self.trace.note(format_args!("{episode:?}"));
+        let (now, before) = (self.now(), self.hub.stable.releases.clone());
+        self.faults = episode.faults.iter().map(|(delay, fault)| (now + *delay, *fault)).collect();
+        match episode.change {
+            Change::Release { parts, flaw, rotates_key, ending } => {
+                let releases = self.hub.release(parts, flaw, rotates_key);
+                self.hub.publish(releases, matches!(ending, Ending::Unstaged(_)));
+                self.end_rollout(parts, flaw, ending)?;
+            }
+            Change::Forge(part, forgery) => {
+                let confirmed = self.nodes.iter().map(|node| node.sequences[part as usize]).min().unwrap_or(0);
+                let releases = self.hub.forge(part, forgery, confirmed);
+                self.hub.publish(releases, true);
+                self.wait_for(|world| world.check_reported(world.nodes.len()))?;
+                self.hub.publish(before, true);
+            }
+            Change::Withdraw => self.hub.publish(Default::default(), true),
+        }
+        self.converge()?;
+        self.hub.switch_to_confirmed_key();
+        Ok(())
+    }
+
+    fn end_rollout(&mut self, parts: &[Part], flaw: Option<Flaw>, ending: Ending) -> Result<(), String> {
+        let (Ending::Gate(time) | Ending::Unstaged(time) | Ending::Undo(time) | Ending::FixForward(time)) = ending;
+        let passes_gate = flaw.is_none_or(Flaw::shows_after_confirmation);
+        if matches!(ending, Ending::Gate(_)) && passes_gate {
+            self.wait_for(World::check_proven)?;
+            self.run_for(time)?;
+            self.hub.stable = self.hub.target.clone();
+        }
+        if flaw.is_some() && (self.hub.is_target_stable() || matches!(ending, Ending::Gate(_))) {
+            // A dead server or a newer package can keep every node from trying the release.
+            self.wait_for(|world| world.check_reported(1).or_else(|error| world.check_proven().map_err(|_| error)))?;
+        }
+        self.run_for(time)?;
+        if matches!(ending, Ending::FixForward(_)) || flaw.is_some() && self.hub.is_target_stable() {
+            let releases = self.hub.release(parts, None, false);
+            self.hub.publish(releases, true);
+        } else {
+            self.hub.target = self.hub.stable.clone();
+        }
+        Ok(())
+    }
+
+    fn converge(&mut self) -> Result<(), String> {
+        self.wait_for(World::check_converged)?;
+        self.trace.note(format_args!("converged"));
+        Ok(())
+    }
+
+    /// Runs until `check` succeeds. [`WAIT_MAX`] after the last fault, returns its error. The operator publishes the
+    /// releases again if a node has given up on good ones because of the faults.
+    fn wait_for(&mut self, check: impl Fn(&Self) -> Result<(), String>) -> Result<(), String> {
+        let (started, mut pause, mut may_repeat) = (self.now(), 5 * SECOND, true);
+        loop {
+            self.run_for(pause)?;
+            pause = (pause + pause / 4).min(10 * MINUTE);
+            let Err(error) = check(self) else { return Ok(()) };
+            if self.now() < started.max(self.faults_end) + WAIT_MAX {
+                continue;
+            }
+            if !std::mem::take(&mut may_repeat) || self.faults_end == Instant::START || !self.has_node_given_up() {
+                return Err(error);
+            }
+            self.faults_end = self.now();
+            self.hub.publish(self.hub.target.releases.clone(), self.hub.is_target_stable());
+        }
+    }
+
+    fn now(&self) -> Instant {
+        Instant::from_start(Duration::from_micros(self.clock.elapsed_us()))
+    }
+
+    /// Returns a random time from 1 millisecond to `limit`.
+    fn up_to(&self, limit: Duration) -> Duration {
+        Duration::from_millis(1 + self.random.below(limit.as_millis() as u64))
+    }
+
+    fn has_bug(&self, bug: Bug) -> bool {
+        self.plan.bug == Some(bug)
+    }
+}

@@ -1,0 +1,218 @@
+//! The site and the episodes of a seed, and the planted bugs.
+
+use std::time::Duration;
+
+use agent_core::fleet::release::Part;
+
+use super::{HOUR, MINUTE, SECOND};
+use crate::outside::SimRandom;
+
+/// The parameters of a run.
+#[derive(Clone, Debug)]
+pub struct Plan {
+    /// The number of servers.
+    pub servers: usize,
+    /// The number of client agents.
+    pub clients: usize,
+    /// The timeout of every revision.
+    pub timeout: Duration,
+    /// The episodes. The site must converge after each.
+    pub episodes: Vec<Episode>,
+    /// A planted bug.
+    pub bug: Option<Bug>,
+}
+
+/// One change at the hub, and the faults that overlap with it.
+#[derive(Clone, Debug)]
+pub struct Episode {
+    /// The change.
+    pub change: Change,
+    /// The faults, each with its time after the change.
+    pub faults: Vec<(Duration, Fault)>,
+}
+
+/// What the hub does.
+#[derive(Clone, Copy, Debug)]
+pub enum Change {
+    /// It assigns a validly signed release.
+    Release {
+        /// The parts of the release.
+        parts: &'static [Part],
+        /// What is wrong with the release.
+        flaw: Option<Flaw>,
+        /// Whether the release replaces the trusted key.
+        rotates_key: bool,
+        /// How the rollout ends.
+        ending: Ending,
+    },
+    /// It assigns a release that nodes must reject, and calls the revision stable.
+    Forge(Part, Forgery),
+    /// It assigns no release any more.
+    Withdraw,
+}
+
+/// How a rollout ends, and how long the hub waits before that. A flawed release that has become stable is fixed forward.
+#[derive(Clone, Copy, Debug)]
+pub enum Ending {
+    /// The revision becomes stable once all nodes have proven it, or is undone once a node has reported its flaw.
+    Gate(Duration),
+    /// The revision is stable from the start.
+    Unstaged(Duration),
+    /// The operator undoes the revision, whatever the nodes report.
+    Undo(Duration),
+    /// The operator replaces the release, whatever the nodes report.
+    FixForward(Duration),
+}
+
+/// What is wrong with a release.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Flaw {
+    /// The binary exits or hangs when staging tries it.
+    FailsValidation,
+    /// The binary cannot be executed, or exits while it starts.
+    ExitsAtStart,
+    /// The agent hangs while it starts.
+    HangsAtStart,
+    /// The agent exits once it is proven.
+    ExitsAfterProof,
+    /// The agent hangs once it is proven.
+    HangsAfterProof,
+    /// The agent exits once it is confirmed.
+    ExitsAfterConfirmation,
+    /// The agent hangs once it is confirmed.
+    HangsAfterConfirmation,
+    /// The agent responds to its supervisor, but its updater does nothing.
+    NeverProves,
+    /// A server cannot connect to the hub. Only the leader needs to.
+    CutsUplink,
+    /// The agent cannot reach the other nodes.
+    CutsLan,
+}
+
+impl Flaw {
+    const ALL: [Flaw; 10] = [
+        Flaw::FailsValidation,
+        Flaw::ExitsAtStart,
+        Flaw::HangsAtStart,
+        Flaw::ExitsAfterProof,
+        Flaw::HangsAfterProof,
+        Flaw::ExitsAfterConfirmation,
+        Flaw::HangsAfterConfirmation,
+        Flaw::NeverProves,
+        Flaw::CutsUplink,
+        Flaw::CutsLan,
+    ];
+
+    pub(super) fn shows_after_confirmation(self) -> bool {
+        matches!(self, Flaw::ExitsAfterConfirmation | Flaw::HangsAfterConfirmation)
+    }
+}
+
+/// Why a node must reject a release.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Forgery {
+    /// It has no signature.
+    Unsigned,
+    /// Its manifest was changed after signing.
+    Altered,
+    /// The hub has signed it with its own key.
+    WrongKey,
+    /// It is signed with a key that a confirmed release has replaced.
+    RotatedKey,
+    /// It is signed for another site.
+    OtherSite,
+    /// It is older than the confirmed release.
+    Replayed,
+}
+
+/// A fault. Nodes are identified by their number.
+#[derive(Clone, Copy, Debug)]
+pub enum Fault {
+    /// A node has no power for this long.
+    PowerCut(usize, Duration),
+    /// A node loses power briefly in the middle of a later action. The count leaves out tests and turns.
+    PowerCutInAction(usize, u64),
+    /// All nodes have no power for this long.
+    SitePowerCut(Duration),
+    /// A node has room for its record, but not for a release.
+    FullDisk(usize, Duration),
+    /// A node can write nothing.
+    ReadOnlyDisk(usize, Duration),
+    /// The site has no uplink.
+    UplinkOutage(Duration),
+    /// A node's package manager installs a version above all releases so far, and restarts the service.
+    NewerPackage(usize),
+}
+
+/// A deliberate bug in the simulator's model of the daemon.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Bug {
+    /// A server restarts without the turn.
+    IgnoredTurn,
+    /// A server takes all voters to be up.
+    StaleVoters,
+    /// A server never ends its turn.
+    KeptTurn,
+    /// The hub calls every revision stable.
+    AlwaysStable,
+    /// Nodes also trust a key that is on the hub.
+    KeyOnHub,
+    /// A power cut undoes the last write of the record.
+    UnsyncedRecord,
+    /// The supervisor does not time the proof of a trial.
+    NoProofLimit,
+    /// The supervisor ends a failed trial without counting the failure.
+    ForgottenFailures,
+    /// An agent overstates what its version can read.
+    RaisedLevel,
+}
+
+impl Plan {
+    /// Derives a plan from a seed.
+    pub fn of(seed: u64) -> Plan {
+        let random = SimRandom::new(!seed);
+        let (servers, clients) = (random.pick(&[1, 3, 3, 5]), random.pick(&[0, 1, 2]));
+        let episode = |_| {
+            let faults = (0..random.pick(&[0, 1, 2, 5]))
+                .map(|_| (time(&random, &[30 * SECOND, 3 * MINUTE, 20 * MINUTE]), fault(&random, servers + clients)));
+            Episode { faults: faults.collect(), change: change(&random) }
+        };
+        let episodes = (0..5).map(episode).collect();
+        Plan { servers, clients, timeout: random.pick(&[MINUTE, 3 * MINUTE, 10 * MINUTE]), episodes, bug: None }
+    }
+}
+
+/// Returns a time up to one of the limits.
+fn time(random: &SimRandom, limits: &[Duration]) -> Duration {
+    Duration::from_millis(1 + random.below(random.pick(limits).as_millis() as u64))
+}
+
+fn change(random: &SimRandom) -> Change {
+    use Forgery::{Altered, OtherSite, Replayed, RotatedKey, Unsigned, WrongKey};
+    let parts: &[Part] = random.pick(&[&[Part::Agent], &[Part::Config], &Part::ALL]);
+    let flaw = random.chance_per_mille(550).then(|| random.pick(&Flaw::ALL));
+    // Nodes need a day to give up on a release.
+    let can_give_up = flaw.is_some_and(|flaw| !flaw.shows_after_confirmation());
+    let wait = time(random, &[30 * SECOND, 5 * MINUTE, HOUR, if can_give_up { 40 * HOUR } else { 2 * HOUR }]);
+    let ending = random.pick(&[Ending::Gate, Ending::Gate, Ending::Unstaged, Ending::Undo, Ending::FixForward])(wait);
+    // A node with a newer package skips a release that has only binaries, and so would miss its keys.
+    let rotates_key = flaw.is_none() && parts.contains(&Part::Config) && random.chance_per_mille(400);
+    match random.below(12) {
+        0 => Change::Withdraw,
+        1..=3 => Change::Forge(parts[0], random.pick(&[Unsigned, Altered, WrongKey, RotatedKey, OtherSite, Replayed])),
+        _ => Change::Release { parts, flaw, rotates_key, ending },
+    }
+}
+
+fn fault(random: &SimRandom, nodes: usize) -> Fault {
+    let (node, length) = (random.below(nodes as u64) as usize, time(random, &[20 * SECOND, 5 * MINUTE, HOUR]));
+    match random.below(12) {
+        0..=2 => Fault::PowerCut(node, length),
+        3..=5 => Fault::PowerCutInAction(node, random.below(6)),
+        6 => Fault::SitePowerCut(length),
+        7 => Fault::FullDisk(node, length),
+        8 | 9 => Fault::ReadOnlyDisk(node, length),
+        10 => Fault::UplinkOutage(length),
+        _ => Fault::NewerPackage(node),
+    }
+}
