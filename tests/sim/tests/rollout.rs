@@ -1,7 +1,7 @@
 //! Staged rollouts with power cuts.
 
 use sim::fleet::rollout::revert::{self, Cause};
-use sim::fleet::rollout::{RolloutPlan, run};
+use sim::fleet::rollout::{RolloutPlan, release, run};
 use sim::seeds::Seeds;
 
 #[test]
@@ -25,4 +25,9 @@ fn a_site_reverts_a_revision_that_breaks_its_uplink_and_gives_up_after_three_att
 #[test]
 fn a_site_reapplies_a_reverted_revision_if_the_outage_had_another_cause() {
     Seeds { ci: 2, all: 50 }.check(|seed| revert::run(seed, Cause::Unrelated));
+}
+
+#[test]
+fn a_site_confirms_a_good_release_after_a_power_cut_and_leaves_one_that_cuts_its_uplink() {
+    Seeds { ci: 2, all: 20 }.check(release::run);
 }

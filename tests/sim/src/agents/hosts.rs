@@ -133,6 +133,7 @@ impl Host {
         ground.trace.note(format_args!("{} boots", self.name));
         ground.net.boot(self.ip);
         let outside = HostDependencies {
+            updates: None,
             wall: self.wall.clone(),
             random: self.random.clone(),
             network: HostNetwork { net: ground.net.clone(), host: self.ip.into() },

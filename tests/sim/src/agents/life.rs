@@ -14,6 +14,7 @@ use agent_cluster::rpc::DnsHead;
 use agent_core::dns::DnsConfig;
 use agent_core::store::Store;
 use agent_daemon::agent::{Agent, AgentDependencies, Settings};
+use agent_daemon::release::UpdateDependencies;
 use agent_dns::{DnsResponder, policy};
 use agent_local::checks::Prober;
 use agent_raft::Consensus;
@@ -41,6 +42,8 @@ pub struct HostDependencies {
     pub prober: Arc<dyn Prober>,
     /// The sender that delivers the messages of the agent's notifiers.
     pub notification_sender: Option<Arc<dyn NotificationSender>>,
+    /// The dependencies of the agent's updater, if it has one.
+    pub updates: Option<UpdateDependencies>,
 }
 
 /// One run of an agent process.
@@ -82,7 +85,7 @@ impl AgentProcess {
         let seat = AgentSlot::default();
         let taken = seat.clone();
         runtime.spawn(async move {
-            let HostDependencies { wall, random, network, disks, prober, notification_sender } = outside;
+            let HostDependencies { wall, random, network, disks, prober, notification_sender, updates } = outside;
             let env = Env::new(Arc::new(wall), Arc::new(random), Arc::new(network));
             let parts = AgentDependencies {
                 disks: Arc::new(disks),
@@ -90,7 +93,7 @@ impl AgentProcess {
                 plugins: None,
                 notification_sender,
                 log: None,
-                updates: None,
+                updates,
             };
             let put = |started| *taken.lock().unwrap_or_else(PoisonError::into_inner) = started;
             if let Err(error) = settings.enroll(&env, &*parts.disks).await {

@@ -7,6 +7,7 @@ use std::{fs, io};
 
 use agent_daemon::agent::Settings;
 use agent_daemon::config::{self, LoadedConfig};
+use agent_daemon::release::UpdateDependencies;
 use agent_runtime::env::{Env, Random};
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -81,9 +82,14 @@ impl<N: Address> Host<N> {
     }
 
     pub fn boot(&mut self, ground: &SharedEnvironment) {
+        self.boot_with_updates(ground, None);
+    }
+
+    pub fn boot_with_updates(&mut self, ground: &SharedEnvironment, updates: Option<UpdateDependencies>) {
         ground.trace.note(format_args!("{} boots", self.name));
         ground.net.boot(self.node.ip());
         let outside = HostDependencies {
+            updates,
             notification_sender: None,
             wall: self.wall.clone(),
             random: self.random.clone(),

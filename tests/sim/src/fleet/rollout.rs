@@ -5,6 +5,7 @@
 //! have passed.
 
 mod ledger;
+pub mod release;
 pub mod revert;
 
 use std::time::Duration;

@@ -109,6 +109,7 @@ impl Host {
         ground.trace.note(format_args!("{} boots at {}", self.name, self.ip()));
         ground.net.boot(self.ip());
         let outside = HostDependencies {
+            updates: None,
             notification_sender: None,
             wall: self.wall.clone(),
             random: self.random.clone(),

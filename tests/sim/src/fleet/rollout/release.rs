@@ -1,0 +1,245 @@
+//! Whole agents update themselves: a site with three servers and a till confirms a good release in spite of a power cut,
+//! and leaves a release that cuts the uplink.
+//!
+//! A release's files are not simulated. The simulator plays each node's supervisor, and keeps its record in memory.
+
+use std::future::ready;
+use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use agent_core::digest::Digest;
+use agent_core::fleet::blob::BlobRef;
+use agent_core::fleet::desired::{Assignment, Item, ItemKind, Revision, RevisionId};
+use agent_core::fleet::release::{
+    Candidate, Compatibility, KEY_PREFIX, Launch, Manifest, NodeFacts, Part, Record, ReleaseFile, ReleaseKey,
+    SignedRelease, StageError, Supervisor,
+};
+use agent_core::fleet::rollout::Phase;
+use agent_core::level::HIGHEST_SUPPORTED_LEVEL;
+use agent_core::plugin::signature::SigningKey;
+use agent_daemon::release::{Installation, UpdateDependencies};
+use agent_endpoints::Api;
+use agent_runtime::env::BoxFuture;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::json;
+
+use super::super::model::{Node, site_name};
+use super::super::{Fleet, Plan, simulate};
+use super::ledger::{NEW_REVISION, OLD_REVISION};
+use crate::federation::driver::Driver;
+use crate::world::Report;
+
+const SITE: usize = 0;
+const TILL: Node = Node::Site { site: SITE, device: 0, number: 3 };
+const INSTALLED_VERSION: &str = "0.1.0";
+
+const GOOD_RELEASE: &str = "good";
+const BAD_RELEASE: &str = "cuts-the-uplink";
+
+/// The time limit for each rollout, and for the nodes to follow its result.
+const WAIT_MAX: Duration = Duration::from_secs(20 * 60);
+
+/// The part of a node that outlives its agent.
+#[derive(Default)]
+struct MemoryInstallation {
+    record: Mutex<Record>,
+    must_restart: AtomicBool,
+}
+
+impl MemoryInstallation {
+    fn record(&self) -> MutexGuard<'_, Record> {
+        self.record.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Installation for MemoryInstallation {
+    fn stage<'a>(&'a self, _: &'a Arc<Api>, _: &'a Candidate, _: Duration) -> BoxFuture<'a, Result<(), StageError>> {
+        Box::pin(ready(Ok(())))
+    }
+
+    fn store(&self, record: Record) -> BoxFuture<'_, io::Result<()>> {
+        *self.record() = record;
+        Box::pin(ready(Ok(())))
+    }
+
+    fn keep_only<'a>(&'a self, _: &'a Arc<Api>, _: Vec<Digest>) -> BoxFuture<'a, ()> {
+        Box::pin(ready(()))
+    }
+
+    fn restart(&self) {
+        self.must_restart.store(true, Ordering::Relaxed);
+    }
+}
+
+struct Device {
+    node: Node,
+    installation: Arc<MemoryInstallation>,
+    launch: Launch,
+}
+
+impl Device {
+    fn runs(&self, release: &str) -> bool {
+        self.launch.selection.name().as_deref() == Some(release)
+    }
+
+    fn is_unproven_server(&self) -> bool {
+        self.node != TILL && self.installation.record().trial.as_ref().is_some_and(|trial| !trial.is_proven())
+    }
+}
+
+struct Run<'a> {
+    fleet: &'a mut Fleet,
+    devices: Vec<Device>,
+}
+
+/// Runs one history. `seed` selects the node that loses power, and when. Call outside a runtime.
+pub fn run(seed: u64) -> Report {
+    let mut plan = Plan::default();
+    plan.sites[SITE].is_cluster = true;
+    simulate(seed, plan, |fleet| {
+        let mut run = Run { fleet, devices: Vec::new() };
+        run.install()?;
+        run.roll_out_good_release()?;
+        run.roll_out_bad_release()
+    })
+}
+
+fn signing_key() -> SigningKey {
+    SigningKey::from_seed(&[1; 32]).0
+}
+
+impl Run<'_> {
+    fn install(&mut self) -> Result<(), String> {
+        let fleet = &mut *self.fleet;
+        fleet.install_hub()?;
+        let image = json!({ "Site": true, "TTL": "8760h" }).to_string();
+        fleet.invitation = fleet.send_management_request("PUT operator/invitation", image)?.json()["Invitation"].take();
+        let servers = fleet.install_device(SITE)?.servers;
+        let invitation = fleet.request(servers[0], "", "PUT operator/invitation", "{}")?.json();
+        let mut host = fleet.new_host(TILL);
+        let config = host.config.as_object_mut().expect("an object");
+        config
+            .retain(|key, _| !["server", "bootstrap", "retry_join_wan", "advertise_addr_wan"].contains(&key.as_str()));
+        host.config["retry_join"] = json!([invitation["Invitation"]]);
+        fleet.start(host)?;
+        fleet.store_revision(OLD_REVISION, None)?;
+        fleet
+            .send_management_request("PUT fleet/rollout", json!({ "Revision": OLD_REVISION, "Base": 0 }).to_string())?;
+        self.wait_until_site_runs(OLD_REVISION)?;
+        for node in servers.into_iter().chain([TILL]) {
+            self.devices.push(Device { node, installation: Arc::default(), launch: Launch::default() });
+            self.restart(self.devices.len() - 1);
+        }
+        self.fleet.run_for(Duration::from_secs(90))?;
+        self.wait_until_site_runs(OLD_REVISION)
+    }
+
+    fn wait_until_site_runs(&mut self, revision: RevisionId) -> Result<(), String> {
+        let filter = format!("Report.AppliedRevision=={revision}%20and%20Report.Converged==true");
+        self.fleet.wait_for_listed_site_count(&format!("GET sites?status=online&filter={filter}"), 1)
+    }
+
+    fn roll_out_good_release(&mut self) -> Result<(), String> {
+        self.start_rollout(NEW_REVISION, GOOD_RELEASE)?;
+        let victim = self.fleet.random.below(self.devices.len() as u64) as usize;
+        self.run_until("a trial begins", |run| run.devices[victim].runs(GOOD_RELEASE))?;
+        let cut_us = self.fleet.ground.clock.deadline_us(Duration::from_millis(self.fleet.random.below(15_000)));
+        self.run_until("the power fails", |run| run.fleet.ground.clock.elapsed_us() >= cut_us)?;
+        self.restart(victim);
+        self.wait_for_result(NEW_REVISION, Phase::Complete)
+    }
+
+    fn roll_out_bad_release(&mut self) -> Result<(), String> {
+        self.start_rollout(NEW_REVISION + 1, BAD_RELEASE)?;
+        self.run_until("a server tries the bad release", |run| !run.fleet.fault.offline.is_empty())?;
+        self.wait_for_result(NEW_REVISION + 1, Phase::Undone)
+    }
+
+    /// Starts a rollout of a revision that holds only a release. Its first stage is the site.
+    fn start_rollout(&mut self, id: RevisionId, name: &str) -> Result<(), String> {
+        let config = Some(ReleaseFile { content: BlobRef::of(name.as_bytes()), packages: Vec::new() });
+        let manifest = Manifest { name: name.to_owned(), sequence: id, config, ..Manifest::default() };
+        let release = SignedRelease::sign(&manifest, &[signing_key()]).expect("a valid manifest").into_bytes();
+        let item = |kind, name: &str, content: &[u8]| Item { kind, name: name.into(), content: BlobRef::of(content) };
+        let items = vec![item(ItemKind::Prefix, KEY_PREFIX, b""), item(ItemKind::Key, Part::Config.key(), &release)];
+        let assignment = Assignment { name: "all".into(), items, ..Assignment::default() };
+        let revision = Revision::new(id, vec![assignment]).manifest();
+        let stages = [format!("name={}", site_name(SITE))];
+        let rollout = json!({ "Revision": id, "Base": id - 1, "Stages": stages, "Wait": "10s", "Timeout": "180s" });
+        for (request, body) in [
+            ("PUT fleet/blobs", json!(["", STANDARD.encode(&release), STANDARD.encode(&revision)])),
+            ("PUT fleet/revision", json!({ "Manifest": BlobRef::of(&revision), "Base": id - 1 })),
+            ("PUT fleet/rollout", rollout),
+        ] {
+            self.fleet.send_management_request(request, body.to_string())?;
+        }
+        Ok(())
+    }
+
+    /// Waits until the rollout has ended in `phase`, and every node runs the good release as its confirmed one.
+    fn wait_for_result(&mut self, revision: RevisionId, phase: Phase) -> Result<(), String> {
+        self.run_until("the rollout ends", |run| run.phase(revision).is_some_and(|phase| phase != Phase::Running))?;
+        if self.phase(revision) != Some(phase) {
+            let rollout = self.fleet.send_management_request("GET fleet/rollout", "")?.json();
+            return Err(format!("outcome: the rollout should be {phase:?}: {rollout}"));
+        }
+        let has_confirmed = |device: &Device| {
+            let record = device.installation.record();
+            device.runs(GOOD_RELEASE) && record.trial.is_none() && record.confirmed == device.launch.selection
+        };
+        self.run_until("all nodes confirm the good release", |run| run.devices.iter().all(has_confirmed))?;
+        self.wait_until_site_runs(NEW_REVISION)
+    }
+
+    fn phase(&self, revision: RevisionId) -> Option<Phase> {
+        let store = self.fleet.host(self.fleet.hub_servers()[0]).life.as_ref()?.store()?;
+        let rollout = store.read(|state| state.rollout_head())?.rollout;
+        (rollout.to == revision).then_some(rollout.phase)
+    }
+
+    fn run_until(&mut self, goal: &str, is_reached: impl Fn(&Self) -> bool) -> Result<(), String> {
+        let deadline_us = self.fleet.ground.clock.deadline_us(WAIT_MAX);
+        while !is_reached(self) {
+            if self.fleet.ground.clock.elapsed_us() > deadline_us {
+                let records = self.devices.iter().map(|device| device.installation.record().clone());
+                return Err(format!("progress: waited in vain until {goal}: {:?}", Vec::from_iter(records)));
+            }
+            self.fleet.step()?;
+            for index in 0..self.devices.len() {
+                if self.devices[index].installation.must_restart.load(Ordering::Relaxed) {
+                    self.restart(index);
+                }
+            }
+            if self.devices.iter().filter(|device| device.is_unproven_server()).count() > 1 {
+                return Err("turn: two servers try a release at once".to_owned());
+            }
+        }
+        Ok(())
+    }
+
+    /// Kills a node's agent, and starts the one that its supervisor selects.
+    fn restart(&mut self, index: usize) {
+        let (fleet, Device { node, installation, launch }) = (&mut *self.fleet, &mut self.devices[index]);
+        fleet.cut_power(&[*node]);
+        installation.must_restart.store(false, Ordering::Relaxed);
+        *launch = Supervisor::new(INSTALLED_VERSION).next_launch(&mut installation.record());
+        let facts = NodeFacts {
+            site: site_name(SITE),
+            is_server: *node != TILL,
+            platform: "aarch64-edge".to_owned(),
+            configured_keys: vec![ReleaseKey(signing_key().public())],
+            installed_version: INSTALLED_VERSION.to_owned(),
+            compatibility: Compatibility { level: HIGHEST_SUPPORTED_LEVEL, disk_format: 1 },
+        };
+        let record = installation.record().clone();
+        let installation: Arc<MemoryInstallation> = Arc::clone(installation);
+        let updates = UpdateDependencies { installation, node: facts, launch: launch.clone(), record };
+        let host = fleet.hosts.iter_mut().find(|host| host.node == *node).expect("every node has a host");
+        host.boot_with_updates(&fleet.ground, Some(updates));
+        let is_offline = |device: &&Device| device.node != TILL && device.runs(BAD_RELEASE);
+        fleet.set_offline_servers(self.devices.iter().filter(is_offline).map(|device| device.node).collect());
+    }
+}
