@@ -5,6 +5,7 @@ import os
 import shutil
 import socket
 import subprocess
+from collections.abc import Callable
 from pathlib import Path
 
 from card import Card
@@ -20,8 +21,11 @@ SHELL_PORT = 2323
 CPUS = {"4k": "cortex-a53", "16k": "cortex-a76"}
 # In the order of their dependencies.
 MODULES = ["virtio_blk", "failover", "net_failover", "virtio_net", "crc16", "crc32c_generic", "mbcache", "jbd2", "ext4"]
-# The last three only shorten the boot.
-KERNEL_ARGUMENTS = "console=ttyAMA0 quiet panic=-1 mitigations=off cryptomgr.notests nowatchdog"
+# The last four only shorten the boot.
+KERNEL_ARGUMENTS = "console=ttyAMA0 quiet panic=-1 mitigations=off cryptomgr.notests nowatchdog norandmaps"
+
+# Adds files to the root file system in a directory. The device then boots from a write-protected disk.
+Firmware = Callable[[Path], None]
 
 SHELL_UNIT = f"""[Service]
 ExecStart=/usr/bin/busybox nc -ll -p {SHELL_PORT} -e /usr/bin/sh
@@ -51,7 +55,13 @@ def build_initramfs(kernel: Path) -> None:
     Path("initrd").write_bytes(archive.stdout)
 
 
-def build_system(package: Path | None) -> None:
+def add_service(root: Path, name: str, unit: str) -> None:
+    units = root / "etc/systemd/system"
+    (units / f"{name}.service").write_text(unit)
+    (units / f"multi-user.target.wants/{name}.service").symlink_to(f"../{name}.service")
+
+
+def build_system(package: Path | None, firmware: Firmware | None) -> None:
     """Nothing has configured the unpacked packages, so this does the little that a boot needs."""
     root = Path("system")
     shutil.copytree(PARTS / "system", root, symlinks=True, ignore=shutil.ignore_patterns("doc", "locale", "man"))
@@ -65,19 +75,22 @@ def build_system(package: Path | None) -> None:
     shutil.rmtree(root / "usr/lib/systemd/system-generators")
     units = root / "etc/systemd/system"
     (units / "multi-user.target.wants").mkdir(parents=True)
-    (units / "shell.service").write_text(SHELL_UNIT)
-    (units / "multi-user.target.wants/shell.service").symlink_to("../shell.service")
+    add_service(root, "shell", SHELL_UNIT)
     for unit in ("getty.target", "systemd-logind.service", "systemd-firstboot.service", "systemd-modules-load.service"):
         (units / unit).symlink_to("/dev/null")
+    if firmware:
+        firmware(root)
     run(*tool("mke2fs"), "-qt", "ext4", "-d", str(root), "system.img", "400M")
     shutil.rmtree(root)
 
 
 class Machine:
-    def __init__(self, pages: str, memory_mib: int, disk_mib: int, package: Path | None, seed: int) -> None:
-        self.pages, self.memory_mib = pages, memory_mib
+    def __init__(
+        self, pages: str, memory_mib: int, disk_mib: int, package: Path | None, seed: int, firmware: Firmware | None = None
+    ) -> None:
+        self.pages, self.memory_mib, self.read_only = pages, memory_mib, "on" if firmware else "off"
         build_initramfs(PARTS / pages)
-        build_system(package)
+        build_system(package, firmware)
         run(*tool("mke2fs"), "-qt", "ext4", "-m0", "-b4096", "card.img", f"{disk_mib}M")
         self.card = Card(Path("card.img").absolute(), seed)
         ports = [("tcp", SHELL_PORT), ("tcp", 8500), ("udp", 8600)]
@@ -92,6 +105,10 @@ class Machine:
         self.address, self.network = LAN_ADDRESS, "tap,ifname=lan,script=no,downscript=no"
 
     def boot(self) -> None:
+        self.power_on()
+        until("the device's shell", lambda: self.shell("echo up", timeout_s=2))
+
+    def power_on(self) -> None:
         self.qemu = start(
             "console",
             *tool("qemu-system-aarch64"),
@@ -99,12 +116,11 @@ class Machine:
             *("-nodefaults", "-no-reboot", "-display", "none", "-serial", "stdio"),
             *("-kernel", str(next((PARTS / self.pages / "boot").glob("vmlinuz-*")))),
             *("-initrd", "initrd", "-append", KERNEL_ARGUMENTS),
-            *("-drive", "if=none,id=system,file=system.img,format=raw,cache=unsafe"),
+            *("-drive", f"if=none,id=system,file=system.img,format=raw,cache=unsafe,readonly={self.read_only}"),
             *("-device", "virtio-blk-pci,drive=system"),
             *("-blockdev", self.card.attach(), "-device", "virtio-blk-pci,drive=card"),
             *("-netdev", f"{self.network},id=net", "-device", "virtio-net-pci,netdev=net,romfile="),
         )
-        until("the device's shell", lambda: self.shell("echo up", timeout_s=2))
 
     def cut_power(self, not_before: int | None = None) -> int:
         """Returns the card's position at the cut, which is `not_before` or later. The default is the present."""

@@ -40,20 +40,15 @@ def acl(token: str) -> dict[str, Any]:
     return {"enabled": True, "default_policy": "deny", "tokens": {"initial_management": token, "default": token}}
 
 
-class Shop:
-    def __init__(self, machine: Machine) -> None:
-        self.machine, self.price = machine, "1"
-        till = ThreadingHTTPServer((HUB, 0), Till)
-        threading.Thread(target=till.serve_forever, daemon=True).start()
-        url = f"http://{HOST}:{till.server_port}/"
+class Site:
+    """Starts a hub on the host, and configures the device as the only server of its site `shop`."""
+
+    def __init__(self) -> None:
         server = {"server": True, "bootstrap_expect": 1, "bind_addr": HUB}
         hub = {"datacenter": "hub", "data_dir": "hub", "wan": {"addresses": [HOST]}, "acl": acl(str(uuid.uuid4()))}
         start("hub", LICTOR, "agent", "-config-file", write("hub.json", server | hub))
         invitation = until("an invitation", lambda: run(LICTOR, "invite", "-site")).splitlines()[0]
-        # Emulated plugins need more CPU time than real ones.
-        plugin = {"bundled": True, "allow": {"urls": [url]}, "limits": {"cpu": "20s", "wall": "60s"}}
-        check = {"plugin": "http-json", "interval": "2s", "timeout": "60s", "config": {"url": url}}
-        self.config = server | {
+        self.config: dict[str, Any] = server | {
             "bind_addr": "10.0.2.15",
             "client_addr": "0.0.0.0",
             "datacenter": "shop",
@@ -61,16 +56,7 @@ class Shop:
             "profile": "edge",
             "retry_join_wan": [invitation],
             "acl": acl(str(uuid.uuid4())),
-            "enable_local_script_checks": True,
-            "plugin": {"http-json": plugin},
-            "service": {"name": "till", "port": 80, "check": check},
-            "template": [{"contents": '{{ key "price" }}', "destination": RENDERED}],
         }
-
-    def install(self) -> None:
-        self.machine.shell(INSTALL)
-        self.machine.write("/etc/lictor.d/shop.json", json.dumps(self.config))
-        self.machine.shell("systemctl enable --now lictor; sync")
 
     def api(self, method: str, path: str, body: object = None) -> Any:
         return http(method, f"http://{DEVICE}:8500/v1/{path}", body)
@@ -81,6 +67,29 @@ class Shop:
     def reported_problems(self) -> list[str]:
         report = http("GET", f"http://{HUB}:8500/v1/site/shop")["Report"]
         return [problem["Name"] for problem in report["Problems"]]
+
+
+class Shop(Site):
+    def __init__(self, machine: Machine) -> None:
+        super().__init__()
+        self.machine, self.price = machine, "1"
+        till = ThreadingHTTPServer((HUB, 0), Till)
+        threading.Thread(target=till.serve_forever, daemon=True).start()
+        url = f"http://{HOST}:{till.server_port}/"
+        # Emulated plugins need more CPU time than real ones.
+        plugin = {"bundled": True, "allow": {"urls": [url]}, "limits": {"cpu": "20s", "wall": "60s"}}
+        check = {"plugin": "http-json", "interval": "2s", "timeout": "60s", "config": {"url": url}}
+        self.config |= {
+            "enable_local_script_checks": True,
+            "plugin": {"http-json": plugin},
+            "service": {"name": "till", "port": 80, "check": check},
+            "template": [{"contents": '{{ key "price" }}', "destination": RENDERED}],
+        }
+
+    def install(self) -> None:
+        self.machine.shell(INSTALL)
+        self.machine.write("/etc/lictor.d/shop.json", json.dumps(self.config))
+        self.machine.shell("systemctl enable --now lictor; sync")
 
     def change_price(self) -> None:
         self.price = str(int(self.price) + 1)
