@@ -231,7 +231,7 @@ device *OPTIONS: plugins build
     lictor=${CARGO_TARGET_DIR:-target}/debug/lictor; \
         package=${PACKAGE:-$(tests/device/package "$lictor" "$(cross/binary aarch64)" "$plugins/wasm32-wasip2/release")}; \
         tests/device/run "$lictor" "$package" {{OPTIONS}}
-    [ -n "${PACKAGE:-}{{OPTIONS}}" ] || just --no-deps device-install
+    [ -n "${PACKAGE:-}{{OPTIONS}}" ] || { just --no-deps device-install && just --no-deps device-install --update; }
 
 # Install emulated devices with install.sh, and let them join at their first boot. Needs root; not in CI.
 device-install *OPTIONS: plugins build
@@ -244,6 +244,9 @@ device-install *OPTIONS: plugins build
         COMPILER=$lictor cross/release-directory "$(cross/binary aarch64)" "$plugins/wasm32-wasip2/release" "$RELEASE"
     fi
     tests/device/run "$lictor" "$RELEASE" {{OPTIONS}}
+
+# Update an emulated device with a read-only root from its hub, through power cuts. Needs root; not in CI.
+device-update *OPTIONS: (device-install "--update" OPTIONS)
 
 # Run a real cluster under load for MINUTES, with a fault every 20 seconds. SEED selects the faults. Needs root.
 faults MINUTES="30" SEED="1" CLIENTS="2":
