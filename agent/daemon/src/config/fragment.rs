@@ -2,19 +2,35 @@
 
 use std::path::Path;
 
+use agent_core::acl::rules::{RuleSyntax, parse};
+use agent_core::acl::{Access, Resource};
+use agent_core::fleet::applied::limits::HubPermissions;
+use agent_core::fleet::release::{KEY_PREFIX, Part};
+
 use super::files::read_config_text;
 use super::raw::Document;
 use super::{ConfigError, Format, decode};
 
-/// The settings that only the node's own configuration may have. The supervisor reads the first two without a fragment,
-/// and a return to the previous release could not undo a change of the others.
-const RESERVED_KEYS: [&str; 8] =
-    ["data_dir", "fleet.release_keys", "datacenter", "node_name", "node_id", "server", "bootstrap", "bootstrap_expect"];
+/// The settings that only the node's own configuration may have.
+const RESERVED_KEYS: [&str; 9] = [
+    // The supervisor reads these without a fragment.
+    "data_dir",
+    "fleet.release_keys",
+    // A wrong value would keep the hub from delivering the repair.
+    "fleet.hub",
+    // A return to the previous release could not undo a change of these.
+    "datacenter",
+    "node_name",
+    "node_id",
+    "server",
+    "bootstrap",
+    "bootstrap_expect",
+];
 
 /// Checks what can be checked without a node's own configuration. `source` names the text in errors.
 ///
 /// # Errors
-/// The text is malformed, or has an unknown or reserved key.
+/// The text is malformed, has an unknown or reserved key, or would lock out the hub.
 pub(crate) fn check_fragment(source: &str, text: &str) -> Result<(), ConfigError> {
     decode_fragment(source, text).map(drop)
 }
@@ -25,9 +41,21 @@ pub(super) fn read_fragment(path: &Path) -> Result<Document, ConfigError> {
 
 fn decode_fragment(source: &str, text: &str) -> Result<Document, ConfigError> {
     let document = decode(source, text, Format::Hcl)?;
-    let Some(key) = RESERVED_KEYS.into_iter().find(|key| document.has(key)) else { return Ok(document) };
-    let remedy = if key == "fleet.release_keys" { "use `release create -trust` to rotate keys" } else { "remove it" };
-    Err(ConfigError::new(format!("{source}: the fragment of a release cannot set {key}: {remedy}")))
+    let invalid = |reason: &str| Err(ConfigError::new(format!("{source}: the fragment of a release {reason}")));
+    match RESERVED_KEYS.into_iter().find(|key| document.has(key)) {
+        Some(key @ "fleet.release_keys") => invalid(&format!("cannot set {key}: use `release create -trust`")),
+        Some(key) => invalid(&format!("cannot set {key}: remove it")),
+        None if document.text("wan.hub_policy").is_some_and(locks_out_releases) => invalid(&format!(
+            "must let the hub deliver the next one: add key_prefix {KEY_PREFIX:?} {{ policy = \"write\" }} to wan.hub_policy"
+        )),
+        None => Ok(document),
+    }
+}
+
+/// Whether a site with this `wan.hub_policy` would reject every later release.
+fn locks_out_releases(hub_policy: &str) -> bool {
+    let permissions = HubPermissions::new(Some(&parse(hub_policy, RuleSyntax::Current).unwrap_or_default()));
+    Part::ALL.iter().any(|part| permissions.require(Access::Write, Resource::Key(part.key()), "").is_err())
 }
 
 #[cfg(test)]
@@ -46,5 +74,13 @@ mod tests {
             let error = check_fragment("a.hcl", text).unwrap_err().to_string();
             assert!(error.contains(&format!("cannot set {key}")), "{error}");
         }
+    }
+
+    #[test]
+    fn a_fragment_cannot_lock_out_later_releases() {
+        let check = |rules: &str| check_fragment("a.hcl", &format!("wan {{ hub_policy = {rules:?} }}"));
+        check(r#"key_prefix "lictor-release/" { policy = "write" }"#).unwrap();
+        let error = check(r#"key_prefix "config/" { policy = "write" }"#).unwrap_err().to_string();
+        assert!(error.contains("add key_prefix"), "{error}");
     }
 }

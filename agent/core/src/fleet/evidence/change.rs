@@ -31,6 +31,8 @@ pub(in crate::fleet) struct Change {
     pub(super) possibly_affected: BTreeSet<Labels>,
     /// Whether a policy changed, or a key that no template names. A program on any node may depend on such an item.
     pub(super) has_unknown_readers: bool,
+    /// Whether a release changed, which affects every node.
+    pub(super) has_release: bool,
 }
 
 type ItemName = (ItemKind, String);
@@ -62,8 +64,8 @@ impl Change {
                 change.add_affected(name, definition);
             }
         }
-        // A release affects every node.
         if changed.iter().any(|(kind, name)| *kind == ItemKind::Key && name.starts_with(release::KEY_PREFIX)) {
+            change.has_release = true;
             change.affected.insert(Labels::new());
         }
         change.add_readers(&definitions, &changed);

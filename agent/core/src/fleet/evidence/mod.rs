@@ -133,6 +133,10 @@ impl Evidence {
         if let Some(selector) = selectors.find(|selector| has_nodes(selector) && !runs(selector)) {
             return Some(Untested { selector: format_selector(selector), are_nodes_absent: true });
         }
+        // A running server says nothing about tills with other hardware, which the release may have stopped.
+        if change.has_release && self.has_absent_nodes() {
+            return Some(Untested { selector: "the release to install".to_owned(), are_nodes_absent: true });
+        }
         let selector = change.affected.first().filter(|_| !change.affected.iter().any(runs))?;
         Some(Untested { selector: format_selector(selector), are_nodes_absent: false })
     }

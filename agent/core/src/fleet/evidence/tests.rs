@@ -279,3 +279,14 @@ fn a_departed_node_is_forgotten_after_30_days_of_valid_clock_time() {
         assert_eq!(shop.evidence().has_absent_nodes(), is_remembered, "{now_ms}");
     }
 }
+
+#[test]
+fn a_release_is_untested_until_one_node_of_each_kind_runs() {
+    let mut shop = Shop::new();
+    shop.apply(1, &[(ItemKind::Key, crate::fleet::release::Part::Agent.key(), "{}".to_owned())]);
+    shop.unplug("till-1");
+    assert_eq!(shop.evidence().untested(), None);
+    shop.unplug("till-2");
+    assert!(shop.evidence().untested().is_some_and(|untested| untested.are_nodes_absent));
+    assert_eq!(shop.evidence().failed_nodes(2).affected, 2);
+}
