@@ -110,8 +110,9 @@ impl SupervisorLoop {
             let may_continue = self.rules.record_exit(&mut record, &self.handover.launch, &exit, started.elapsed());
             self.handover.previous_failure = None;
             let Exit::Failed(reason) = exit else { continue };
-            eprintln!("==> {} {reason}", self.handover.launch.selection.title());
-            self.handover.previous_failure = Some(reason);
+            let title = self.handover.launch.selection.title();
+            eprintln!("==> {title} {reason}");
+            self.handover.previous_failure = Some(format!("{reason} while it ran {title}"));
             // The failure must be on the disk before a stop or a power cut can intervene.
             self.store_if_changed(&mut record);
             if !may_continue || !self.pause().await {

@@ -59,7 +59,7 @@ fn a_node_rejects_unsigned_altered_foreign_and_replayed_releases_and_follows_a_k
 
     // A withdrawal is no downgrade.
     hub.apply_text("assignment \"all\" { keys \"a/\" { values = { b = \"c\" } } }", &["-detach"]);
-    hub.wait_until_healthy(1);
+    hub.wait_for_problem("shop", "release rotated is confirmed and cannot be withdrawn");
     node.wait_for_release("rotated");
     assert_eq!(node.count_lines("restarting the agent"), 2);
 }

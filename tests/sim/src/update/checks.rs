@@ -130,11 +130,15 @@ impl World<'_> {
         (reports >= count).then_some(()).ok_or_else(|| format!("report: only {reports} nodes report the bad release"))
     }
 
-    /// Requires that all nodes report success with the hub's revision.
+    /// Requires that all nodes report success with the hub's revision, or else that it withdraws a confirmed release.
     pub(super) fn check_proven(&self) -> Result<(), String> {
         (0..self.nodes.len()).try_for_each(|index| {
             let status = self.agent(index).map(|agent| &agent.status).filter(|it| it.revision == self.hub.target.id);
-            let is_proven = status.is_some_and(|status| status.is_settled && status.problem.is_none());
+            let (assigned, confirmed) = (&self.hub.target.releases, &self.nodes[index].disk.confirmed);
+            let is_withdrawn =
+                Part::ALL.iter().any(|part| assigned.get(*part).is_none() && confirmed.get(*part).is_some());
+            let is_expected = self.problem(index).map_or(!is_withdrawn, |it| is_withdrawn && it.contains("withdrawn"));
+            let is_proven = is_expected && status.is_some_and(|status| status.is_settled);
             self.require(is_proven, "convergence", index, "does not report success")
         })
     }

@@ -8,11 +8,12 @@ use std::time::Duration;
 
 use agent_core::acl::enforcement::index_when_bootstrap_was_disabled;
 use agent_core::acl::{Default as DefaultPolicy, Permissions};
+use agent_core::fleet::release::{AssignedReleases, PROBLEM_PREFIX};
 use agent_core::fleet::report::{
-    NodeMessage, NodeState, NodeStatuses, Pacer, Report, ReportUpdate, SiteFacts, Step, build,
+    NodeMessage, NodeState, NodeStatuses, Pacer, Problem, ProblemKind, Report, ReportUpdate, SiteFacts, Step, build,
 };
 use agent_core::fleet::wire::SiteRequest;
-use agent_core::level::{LEVEL_TAG, Level, ROLLOUTS};
+use agent_core::level::{LEVEL_TAG, Level, ROLLOUTS, SAFE_ROLLOUTS};
 use agent_core::state::State;
 use agent_core::state::catalog::SERF_HEALTH;
 use agent_core::state::tables::{Collection, Status as CheckStatus, fold_case};
@@ -77,7 +78,27 @@ impl Drop for NodeStatusRequestGuard<'_> {
 
 /// Whether an agent's version sends and receives node statuses.
 pub fn supports_node_statuses(member: &Member) -> bool {
-    member.profile.tags.get(LEVEL_TAG).and_then(|text| text.parse::<Level>().ok()) >= Some(ROLLOUTS)
+    level_of(member) >= Some(ROLLOUTS)
+}
+
+fn level_of(member: &Member) -> Option<Level> {
+    member.profile.tags.get(LEVEL_TAG).and_then(|text| text.parse().ok())
+}
+
+/// An agent of version 0.7 ignores the assigned releases, and would report success.
+fn add_problems_of_nodes_without_updater(nodes: &mut BTreeMap<String, NodeState>, state: &State, roster: &Roster) {
+    let has_releases = LazyCell::new(|| state.assigned_releases() != AssignedReleases::default());
+    for member in roster.members.iter().filter(|member| level_of(member) < Some(SAFE_ROLLOUTS) && *has_releases) {
+        if let Some(NodeState::Reported(status)) = nodes.get_mut(&*member.profile.name) {
+            status.problems.push(Problem {
+                kind: ProblemKind::Definition,
+                node: member.profile.name.to_string(),
+                service: String::new(),
+                name: format!("{PROBLEM_PREFIX}unsupported"),
+                detail: "lictor 0.7 cannot install releases: upgrade this node's package".to_owned(),
+            });
+        }
+    }
 }
 
 /// Returns the agents that the catalog lists as alive but that are missing from gossip. This can happen after this
@@ -137,8 +158,9 @@ impl Fleet {
     }
 
     fn build_report(&self, hub: &str, roster: &Roster) -> Option<ReportSnapshot> {
-        let (nodes, has_timers) = self.node_states(roster)?;
+        let (mut nodes, has_timers) = self.node_states(roster)?;
         let state = self.deps.store.snapshot();
+        add_problems_of_nodes_without_updater(&mut nodes, &state, roster);
         let policy = self.settings.hub_policy.clone().map(|rules| Permissions::new(rules, DefaultPolicy::Deny));
         // The revision numbers of one hub mean nothing to another.
         let is_provider = self.desired_state_hub().as_deref() == Some(hub);

@@ -15,7 +15,7 @@ use agent_compat::duration::format_ms;
 
 use super::action::{Action, Assignment, HubContact, PROBLEM_PREFIX, StageError, TurnResult, UpdateStatus};
 use super::record::{Failure, FailureCause, Record, Selection, Trial};
-use super::{Candidate, Launch, LaunchMode, NodeFacts, Rejection};
+use super::{AssignedReleases, Candidate, Launch, LaunchMode, NodeFacts, Part, Rejection};
 use crate::Instant;
 use crate::backoff::Backoff;
 use crate::digest::Digest;
@@ -449,12 +449,21 @@ impl Updater {
         let runs_wanted = *self.wanted() == self.launch.selection && !self.must_restart;
         let detail = self.problem_detail(now);
         let is_settled = detail.is_some() || runs_wanted && self.stored.trial.as_ref().is_none_or(Trial::is_proven);
+        let detail = detail.or_else(|| self.describe_withdrawal(releases));
         // Other releases make another problem, so that a rollout does not mistake it for an old one.
         let name = || {
             let texts = releases.agent.iter().chain(&releases.config).map(String::as_bytes);
             format!("{PROBLEM_PREFIX}{}", &Digest::of_chunks(texts).hex()[..8])
         };
         UpdateStatus { revision: *revision, is_settled, problem: detail.map(|detail| (name(), detail)) }
+    }
+
+    /// A confirmed release stays when it is withdrawn, but nodes that have not confirmed it drop it. Without a problem,
+    /// a site could run different releases and look healthy.
+    fn describe_withdrawal(&self, assigned: &AssignedReleases) -> Option<String> {
+        let mut withdrawn = Part::ALL.into_iter().filter(|part| assigned.get(*part).is_none());
+        let release = withdrawn.find_map(|part| self.record.confirmed.get(part).as_ref())?;
+        Some(format!("release {} is confirmed and cannot be withdrawn: assign it again, or a newer one", release.name))
     }
 
     fn problem_detail(&self, now: Instant) -> Option<String> {

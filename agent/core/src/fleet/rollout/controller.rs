@@ -171,13 +171,14 @@ impl Progress {
 
     /// Summarizes the reports of all members, each taken by itself.
     fn survey_peers(&self, inputs: &Inputs<'_>, rollout: &Rollout, batches: &[MemberBatch]) -> Peers {
-        let (mut peers, mut total, mut losing_nodes) = (Peers::default(), 0, 0);
+        let alone = Peers { has_new_release: self.filler.has_new_release(), ..Peers::default() };
+        let (mut peers, mut total, mut losing_nodes) = (alone, 0, 0);
         for (site, member) in batches.iter().flatten() {
             let Some(report) = self.participant(inputs, site).map(|facts| facts.report.as_deref()) else { continue };
             total += 1;
             losing_nodes += usize::from(report.is_some_and(|report| report.details.failed_nodes.suspicious() > 0));
             peers.have_tested |= member.stage < rollout.stage;
-            match member.baseline.condition(rollout.to, report, Peers::default()) {
+            match member.baseline.condition(rollout.to, report, alone) {
                 _ if member.failure.is_some() => {}
                 Condition::Healthy => peers.have_tested = true,
                 Condition::Untested(_) => peers.may_test_later = true,

@@ -43,6 +43,10 @@ impl Filler {
         self.candidates.as_ref().is_none_or(|(_, candidates)| candidates.contains(site))
     }
 
+    pub(super) fn has_new_release(&self) -> bool {
+        self.candidates.as_ref().is_some_and(|(_, candidates)| candidates.has_new_release)
+    }
+
     /// Returns the sites that the stage adds now, with the reports that become their baselines.
     pub(super) fn select<'a>(
         &'a mut self,

@@ -45,6 +45,8 @@ pub(super) struct Peers {
     pub are_updating: bool,
     /// Whether nodes have failed at too many members to be a coincidence.
     pub are_losing_nodes: bool,
+    /// Whether the rollout delivers a release.
+    pub has_new_release: bool,
 }
 
 impl Peers {
@@ -118,6 +120,9 @@ impl Baseline {
             self.new_problem(report).or_else(|| self.describe_node_failures_caused_by_revision(report, peers))
         {
             return Condition::Unhealthy(truncate_reason(reason));
+        }
+        if peers.has_new_release && !report.details.can_revert {
+            return Condition::Untestable("it runs lictor 0.7, which ignores releases".to_owned());
         }
         if let Some(failure) = &report.details.failing_change {
             return Condition::Untested(format!(

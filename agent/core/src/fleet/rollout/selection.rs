@@ -9,10 +9,12 @@ use std::sync::Arc;
 use super::parts::{Part, changed_assignments};
 use super::policy::Scope;
 use crate::digest::Digest;
+use crate::fleet::blob::BlobRef;
 use crate::fleet::desired::{Comparison, Revision, RevisionId};
 use crate::fleet::registry::Site;
+use crate::fleet::release::transfer::part_of_item;
 use crate::fleet::report::{Attribution, Report};
-use crate::fleet::selects;
+use crate::fleet::{Labels, selects};
 use crate::state::tables::UnixMs;
 
 /// The hub's information about an admitted site.
@@ -75,6 +77,18 @@ pub(super) struct Candidates {
     name_set: BTreeSet<String>,
     /// The parts for the assignments that differ between the revisions.
     pub assignments: BTreeSet<Part>,
+    /// Whether the new revision has a release that the old one lacks.
+    pub has_new_release: bool,
+}
+
+/// Returns each release of a revision, with the sites that get it.
+fn release_assignments(revision: &Revision) -> BTreeSet<(&str, &Labels, BlobRef)> {
+    let mut found = BTreeSet::new();
+    for assignment in &revision.assignments {
+        let releases = assignment.items.iter().filter(|item| part_of_item(item.kind, &item.name).is_some());
+        found.extend(releases.map(|item| (assignment.name.as_str(), &assignment.sites, item.content)));
+    }
+    found
 }
 
 impl Candidates {
@@ -91,6 +105,7 @@ impl Candidates {
             name_set: names.iter().cloned().collect(),
             names,
             assignments: changed_assignments(from, to),
+            has_new_release: !release_assignments(to).is_subset(&release_assignments(from)),
         }
     }
 

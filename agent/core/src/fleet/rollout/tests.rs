@@ -470,3 +470,19 @@ fn rollout_stages_and_gate_options_are_validated() {
     assert!(invalid.into_iter().all(|text| parse("1", text).is_err()));
     assert!(SHORT_WAIT_POLICY.parse().unwrap_err().contains("need stages"));
 }
+
+#[test]
+fn a_site_of_version_0_7_is_no_evidence_for_a_release() {
+    let mut hub = SimulatedHub::new(4);
+    let name = crate::fleet::release::Part::Agent.key().to_owned();
+    let items = vec![Item { kind: ItemKind::Key, name, content: BlobRef::of(b"{}") }];
+    let documents = Revision::new(3, vec![Assignment { items, ..Assignment::default() }]).documents();
+    let put = |document| DocumentOp::Put { document: Box::new(document), cas: None };
+    assert!(hub.write(documents.into_iter().map(put).collect()));
+    hub.start(3, "ring=0", PolicyText::default());
+    hub.run_for_seconds(1000);
+    assert_eq!((hub.site("s0").applied, hub.site("s2").applied), (3, 0));
+    hub.site("s0").details.can_revert = true;
+    hub.run_for_seconds(1000);
+    assert_eq!(hub.site("s2").applied, 3);
+}

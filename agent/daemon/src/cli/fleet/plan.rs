@@ -100,6 +100,11 @@ impl<'a> Report<'a> {
 
     /// Describes the new content. Placeholders are expanded for the site `example`.
     fn change_detail_lines(&self, change: &Change, example: &str) -> Result<Vec<String>, Failure> {
+        if change.new.is_none() && part_of_item(change.kind, &change.name).is_some() {
+            let warning = "Warning: nodes that have confirmed this release keep it, and report a problem. To keep a release \
+                and add another, list both: release = [\"A\", \"B\"]";
+            return Ok(vec![warning.to_owned()]);
+        }
         let Some(new) = change.new.filter(|_| !matches!(change.kind, ItemKind::Prefix | ItemKind::PluginSignature))
         else {
             return Ok(Vec::new());

@@ -35,6 +35,9 @@ const REPEAT_DELAY: Duration = Duration::from_millis(500);
 
 const SIBLING_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// How long a server that did not respond is skipped. Otherwise each file would wait for it, until its connection ends.
+const UNRESPONSIVE_SIBLING_PAUSE: Duration = Duration::from_secs(60);
+
 const REPLY_BYTES_MAX: usize = CHUNK_BYTES + 1024;
 
 /// The transfers that are queued or running (`None`), and those that have just failed.
@@ -147,10 +150,17 @@ impl Fleet {
             return Ok(());
         }
         let siblings = self.releases.siblings.lock().clone();
-        for sibling in siblings.into_iter().filter(|sibling| !sibling.has_ended()) {
-            let result = self.copy_from(&Source::Sibling(sibling, scope), blob).await;
-            if matches!(result, Ok(()) | Err(FetchError::Disk(_) | FetchError::Damaged)) {
-                return result;
+        let unresponsive = &self.releases.unresponsive;
+        unresponsive.lock().retain(|_, since| since.elapsed() < UNRESPONSIVE_SIBLING_PAUSE);
+        for sibling in siblings {
+            let address = sibling.address();
+            if sibling.has_ended() || unresponsive.lock().contains_key(&address) {
+                continue;
+            }
+            match self.copy_from(&Source::Sibling(sibling, scope), blob).await {
+                result @ (Ok(()) | Err(FetchError::Disk(_) | FetchError::Damaged)) => return result,
+                Err(FetchError::Offline) => _ = unresponsive.lock().insert(address, Instant::now()),
+                Err(_) => {}
             }
         }
         let hub = self.release_hub().ok_or(FetchError::Missing)?;

@@ -14,7 +14,9 @@ mod contact;
 mod fetch;
 mod retention;
 
+use std::collections::BTreeMap;
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,7 +26,7 @@ use agent_runtime::env::Stream;
 use agent_uplink::Uplink;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::Fleet;
 use super::connections::Route;
@@ -45,6 +47,8 @@ type ChunkResult = Result<Option<Vec<u8>>, FetchError>;
 pub(super) struct Releases {
     /// The connections to the other servers of this datacenter.
     siblings: Mutex<Vec<Uplink>>,
+    /// When a request to each of those servers last got no response.
+    unresponsive: Mutex<BTreeMap<SocketAddr, Instant>>,
     transfers: watch::Sender<fetch::Transfers>,
     chunks_in_flight: Semaphore,
     retention: Mutex<Retention>,
@@ -54,6 +58,7 @@ impl Default for Releases {
     fn default() -> Releases {
         Releases {
             siblings: Mutex::default(),
+            unresponsive: Mutex::default(),
             transfers: watch::Sender::default(),
             chunks_in_flight: Semaphore::new(CHUNKS_IN_FLIGHT_MAX),
             retention: Mutex::default(),
@@ -67,6 +72,7 @@ impl Releases {
         let mut siblings = self.siblings.lock();
         siblings.retain(|known| !known.has_ended());
         siblings.push(sibling.clone());
+        self.unresponsive.lock().remove(&sibling.address());
     }
 }
 
