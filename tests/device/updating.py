@@ -80,6 +80,8 @@ class Scenario:
 
     def _cut_update(self, name: str, cuts_left: int) -> None:
         is_kept = cuts_left <= CUTS_PER_UPDATE
+        # The device keeps the downloads of an undone release, so only its first rollout could be cut in that phase.
+        self.device.machine.shell("rm -f /var/lib/lictor/releases/files/*")
         update = Update(self.device, self.releases, name, is_kept, self.timeout_s)
         try:
             for phase in self._choose_phases(name, min(cuts_left, CUTS_PER_UPDATE) - 1):
@@ -98,16 +100,16 @@ class Scenario:
             update.finish()
 
     def _choose_phases(self, name: str, count: int) -> list[Phase]:
-        """Prefers the phases with the fewest cuts."""
+        """Prefers the phases with the fewest cuts, and then the download, which only some releases have."""
         hits = Counter(phase for phase, _ in self.cuts)
         phases = [phase for phase in EARLY_PHASES if self.durations_s[name][phase]]
-        phases.sort(key=lambda phase: (hits[phase], self.aimed[phase], self.random.random()))
+        phases.sort(key=lambda phase: (hits[phase], phase != Phase.DOWNLOAD, self.aimed[phase], self.random.random()))
         return sorted(phases[: max(count, 0)])
 
     def _cut(self, update: Update, aim: Phase) -> None:
         self.aimed[aim] += 1
-        # A phase can be shorter than it was in the undisturbed update.
-        delay_s = self.random.uniform(0, 0.9 * self.durations_s[update.name][aim])
+        # A phase can be shorter than it was in the undisturbed update. The speed of a download varies most.
+        delay_s = self.random.uniform(0, (0.4 if aim == Phase.DOWNLOAD else 0.9) * self.durations_s[update.name][aim])
         update.wait_for(aim, delay_s)
         phase = update.cut_power()
         print(f"  cut {len(self.cuts) + 1}: {phase.name.lower()} of the release {update.name}", flush=True)
