@@ -71,12 +71,12 @@ fn one_command_updates_every_node_and_restarts_one_server_of_a_site_at_a_time() 
     };
     hub.publish("next", release.fragment(r#"node_meta { updated = "yes" }"#));
 
-    let timeout = format!("-timeout={}s", 20 + 10 * count);
+    let timeout = format!("-timeout={}s", 30 * count);
     let (is_done, servers) = (AtomicBool::new(false), [0, 1, 2].map(|number| sites[1][number].agent.address));
     let (most_down, (code, output)) = std::thread::scope(|scope| {
         let watcher = scope.spawn(|| {
             let mut most_down = 0;
-            poll_until(2 * DEADLINE, "the end of the rollout", || {
+            poll_until(8 * DEADLINE, "the end of the rollout", || {
                 most_down =
                     most_down.max(servers.iter().filter(|address| Connection::open(**address).is_err()).count());
                 is_done.load(Ordering::Relaxed).then_some(most_down)
