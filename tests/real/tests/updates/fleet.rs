@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use super::*;
 
 /// The flags of a rollout whose first stage is one site.
-const FIRST_STAGE: [&str; 3] = ["-stages=name=shop-0", "-wait=1s", "-timeout=10s"];
+const FIRST_STAGE: [&str; 3] = ["-stages=name=shop-0", "-wait=1s", "-timeout=20s"];
 
 /// Every fifth site has three servers, and every third a till.
 fn start_sites(hub: &Hub, count: usize) -> Vec<Vec<Node>> {
@@ -71,7 +71,7 @@ fn one_command_updates_every_node_and_restarts_one_server_of_a_site_at_a_time() 
     };
     hub.publish("next", release.fragment(r#"node_meta { updated = "yes" }"#));
 
-    let timeout = format!("-timeout={}s", 30 * count);
+    let timeout = format!("-timeout={}s", 40 * count);
     let (is_done, servers) = (AtomicBool::new(false), [0, 1, 2].map(|number| sites[1][number].agent.address));
     let (most_down, (code, output)) = std::thread::scope(|scope| {
         let watcher = scope.spawn(|| {

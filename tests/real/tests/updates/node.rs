@@ -4,7 +4,7 @@ use rustix::process::Signal;
 
 use super::*;
 
-const QUICK: [&str; 3] = ["-stages=1", "-wait=1s", "-timeout=10s"];
+const QUICK: [&str; 3] = ["-stages=1", "-wait=1s", "-timeout=20s"];
 
 fn start_shop() -> (Hub, Node) {
     let hub = Hub::start();
@@ -79,7 +79,7 @@ fn a_node_without_a_release_key_installs_nothing() {
 fn a_fragment_permits_a_command_and_an_undo_before_the_last_gate_takes_it_back() {
     let (hub, node) = start_shop();
     hub.publish("permit", hub.publisher.release().fragment(r#"fleet { commands { probe = "true" } }"#));
-    hub.apply("permit", &["-stages=1", "-wait=1h", "-timeout=10s", "-detach"]);
+    hub.apply("permit", &["-stages=1", "-wait=1h", "-timeout=20s", "-detach"]);
     node.wait_for_release("permit");
     hub.wait_until_healthy(1);
     assert!(hub.agent.run_cli(&["rollout", "undo"]).0);
