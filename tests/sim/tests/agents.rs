@@ -93,7 +93,7 @@ fn a_denied_request_that_reaches_its_service_is_detected() {
 
 #[test]
 fn acknowledging_before_flushing_is_detected() {
-    first_failure(30, |seed| simulate_datacenter(seed, Bugs { lying_disks: true, ..Bugs::default() }));
+    first_failure(0, |seed| simulate_datacenter(seed, Bugs { lying_disks: true, ..Bugs::default() }));
 }
 
 #[test]

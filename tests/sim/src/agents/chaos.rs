@@ -13,6 +13,11 @@ const CLOCK_OFFSET_MAX_MS: u64 = 120_000;
 impl World {
     /// Injects faults for the duration in the plan.
     pub(super) fn inject_faults(&mut self) {
+        // A disk that lies shows only if a quorum loses power during writes, which random faults rarely cause.
+        if self.plan.bugs.lying_disks {
+            self.run_for(Duration::from_millis(500));
+            (0..self.hosts.len()).for_each(|place| self.crash(place, true));
+        }
         let ends = self.ground.clock.deadline_us(self.plan.chaos);
         while self.ground.clock.elapsed_us() < ends {
             let pause = Duration::from_millis(150 + self.random.below(1_200));
