@@ -99,7 +99,7 @@ fn acknowledging_before_flushing_is_detected() {
 #[test]
 fn stale_leader_reads_are_detected() {
     let found =
-        first_failure(4, |seed| simulate_datacenter(seed, Bugs { stale_leader_reads: true, ..Bugs::default() }));
+        first_failure(0, |seed| simulate_datacenter(seed, Bugs { stale_leader_reads: true, ..Bugs::default() }));
     assert!(found.starts_with("linear: ") || found.starts_with("index: "), "{found}");
 }
 

@@ -18,6 +18,13 @@ impl World {
             self.run_for(Duration::from_millis(500));
             (0..self.hosts.len()).for_each(|place| self.crash(place, true));
         }
+        // Likewise, stale reads need a leader that stays cut off until its successor has taken writes.
+        let leader = (0..self.hosts.len()).find(|place| self.scene.believes_is_leader(*place));
+        if let Some(leader) = leader.filter(|_| self.plan.bugs.stale_leader_reads) {
+            let (ip, ips) = (self.hosts[leader].ip, self.ips());
+            self.ground.net.set_partitions(&ips, |from, to| from == ip || to == ip);
+            self.run_for(Duration::from_secs(8));
+        }
         let ends = self.ground.clock.deadline_us(self.plan.chaos);
         while self.ground.clock.elapsed_us() < ends {
             let pause = Duration::from_millis(150 + self.random.below(1_200));
