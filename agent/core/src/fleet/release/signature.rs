@@ -77,7 +77,7 @@ struct EncodedSignature {
 /// A valid manifest with its signatures, which are not verified yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SignedRelease {
-    /// The digest of the manifest's text. It identifies the release, whoever has signed it.
+    /// The digest of the manifest's text. It identifies the release, regardless of its signatures.
     pub id: Digest,
     /// The manifest.
     pub manifest: Manifest,
