@@ -30,6 +30,10 @@ const PROBE_SEND_TIME: Duration = Duration::from_secs(1);
 /// How long before the reply is due the site checks that the connection has stayed silent.
 const SILENCE_CHECK_LEAD_TIME: Duration = Duration::from_millis(250);
 
+/// The tolerance for a reply that is on time. It is below [`REPLY_LEAD_TIME`], so that a reply which only the next
+/// keepalive lets through is late even if the estimate of the round trip is too high.
+const REPLY_TOLERANCE: Duration = Duration::from_millis(500);
+
 /// How long a late reply may take after the keepalive. A longer delay indicates an outage.
 const LATE_REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -113,7 +117,7 @@ async fn probe(uplink: &Uplink, interval: Duration) -> io::Result<ProbeResult> {
     sleep_until(sent + delay.saturating_sub(SILENCE_CHECK_LEAD_TIME)).await;
     let was_silent = uplink.traffic_counters().datagrams == datagrams;
     let mut reading = pin!(read_up_to(&mut stream, REPLY_BYTES_MAX));
-    let (reply, result) = match timeout_at(sent + interval + round_trip, &mut reading).await {
+    let (reply, result) = match timeout_at(sent + delay + round_trip + REPLY_TOLERANCE, &mut reading).await {
         Ok(reply) => (reply?, ProbeResult::OnTime),
         Err(_) => {
             uplink.send_keep_alive();
