@@ -77,7 +77,8 @@ fn an_agent_at_its_memory_limit_serves_only_status_endpoints() {
 fn a_server_at_its_memory_limit_accepts_writes_again_after_data_is_deleted() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let data = format!("-data-dir={}", folder.path().display());
-    let limit = "-hcl=limits { memory = \"128MiB\" }";
+    // The pages of a debug binary alone count for more than 60 MiB.
+    let limit = "-hcl=limits { memory = \"256MiB\" }";
     let mut agent = Agent::start(Binary::Lictor, &["-server", "-bootstrap", "-profile=edge", &data, limit]);
     agent.wait_for_leadership();
     let ask = |method: &str, path: &str, body: &[u8]| {
