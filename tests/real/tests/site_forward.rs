@@ -129,6 +129,18 @@ fn read_to_end(mut stream: impl Read) -> Vec<u8> {
 }
 
 #[test]
+fn the_unusual_api_port_of_another_node_is_refused() {
+    let fleet = Fleet::start();
+    let port = fleet.listener.local_addr().unwrap().port();
+    let arguments = ["-datacenter=shop", &format!("-http-port={port}")];
+    let _till =
+        Agent::start_member(fleet.directory.path(), "till", unique_address(), &[fleet.site.address], &arguments);
+    poll_until(AGENT_TIMEOUT, "the till", || fleet.site.run_cli(&["members"]).1.contains("till").then_some(()));
+    let output = refusal(&fleet.hub, ROOT, "shop", &format!("till:{port}"));
+    assert!(output.contains("an agent's ports are never forwarded"), "{output}");
+}
+
+#[test]
 fn a_forwarded_port_carries_data_in_both_directions_and_is_audited_at_both_ends() {
     let fleet = Fleet::start();
     let acl = acl_flag();

@@ -1,6 +1,6 @@
 //! Gossip settings derived from the agent's configuration, including Consul's member tags.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -8,6 +8,7 @@ use std::time::Duration;
 use agent_compat::cidr::Cidr;
 use agent_core::API_VERSION;
 use agent_core::ca::rotation::CA_TAG;
+use agent_core::fleet::forward::UNUSUAL_PORTS_TAG;
 use agent_core::leader::autopilot::CLUSTER_TAG;
 use agent_core::level::{LEVEL_TAG, Level, REQUESTED_LEVEL_TAG};
 use agent_gossip::config::RECONNECT_TIMEOUT;
@@ -53,6 +54,8 @@ pub struct MemberIdentity {
     pub ca: Option<String>,
     /// The name of the release that the agent runs in place of its installed version.
     pub release: Option<String>,
+    /// The agent's ports that are not default ports. A site does not forward connections to them.
+    pub unusual_ports: BTreeSet<u16>,
 }
 
 impl MemberIdentity {
@@ -90,6 +93,9 @@ impl MemberIdentity {
         }
         if let Some(release) = &self.release {
             set("release", release.clone());
+        }
+        if !self.unusual_ports.is_empty() {
+            set(UNUSUAL_PORTS_TAG, Vec::from_iter(self.unusual_ports.iter().map(u16::to_string)).join(","));
         }
         if let Some(cluster) = self.cluster {
             set(CLUSTER_TAG, format!("{cluster:032x}"));

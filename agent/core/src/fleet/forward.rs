@@ -3,6 +3,7 @@
 //! A hub can write a site's catalog, so names are resolved only through gossip. A site answers with a [`Refusal`]
 //! instead of text, so it cannot write to the hub's log or to an operator's terminal.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::str::FromStr;
@@ -29,8 +30,11 @@ pub const CONNECTIONS_PER_SITE_MAX: u32 = 32;
 /// The default ports of an agent: RPC, gossip, HTTP, HTTPS, Consul's gRPC, and DNS.
 const DEFAULT_AGENT_PORTS: [u16; 8] = [8300, 8301, 8302, 8500, 8501, 8502, 8503, 8600];
 
-/// The gossip tags in which a server advertises a port.
-const PORT_TAGS: [&str; 2] = ["port", "wan_join_port"];
+/// The gossip tags in which an agent advertises ports.
+const PORT_TAGS: [&str; 3] = ["port", "wan_join_port", UNUSUAL_PORTS_TAG];
+
+/// The gossip tag that lists an agent's other ports, separated by commas. See [`unusual_ports`].
+pub const UNUSUAL_PORTS_TAG: &str = "ports";
 
 const HOST_BYTES_MAX: usize = 255;
 
@@ -242,11 +246,14 @@ impl ForwardPolicy {
             Host::Address(address) => (*address, false),
         };
         let port = target.port;
-        let agents: Vec<&Member> = members.iter().filter(|member| address_of(member) == address).collect();
-        // Gossip does not carry the API ports of other agents, so they are assumed to equal this agent's.
+        let is_node = members.iter().any(|member| address_of(member) == address);
+        // Another agent on this host may listen on any of the host's addresses.
+        let is_at_target =
+            |agent: &Member| address_of(agent) == address || is_local(address) && is_local(address_of(agent));
+        // Agents of version 0.7 do not advertise their API ports, which are assumed to equal this agent's.
         if DEFAULT_AGENT_PORTS.contains(&port)
-            || agents.iter().any(|agent| advertises_port(agent, port))
-            || self.agent_ports.contains(&port) && (!agents.is_empty() || is_local(address))
+            || members.iter().any(|agent| advertises_port(agent, port) && is_at_target(agent))
+            || self.agent_ports.contains(&port) && (is_node || is_local(address))
         {
             return Err(Refusal::AgentPort);
         }
@@ -273,8 +280,13 @@ fn address_of_node(name: &str, members: &[Member]) -> Result<IpAddr, Refusal> {
 
 fn advertises_port(member: &Member, port: u16) -> bool {
     let text = port.to_string();
-    member.profile.address.port() == port
-        || PORT_TAGS.into_iter().any(|tag| member.profile.tags.get(tag) == Some(text.as_str()))
+    let mut lists = PORT_TAGS.into_iter().filter_map(|tag| member.profile.tags.get(tag));
+    member.profile.address.port() == port || lists.any(|list| list.split(',').any(|listed| listed == text))
+}
+
+/// Returns the ports that an agent must advertise so that they are not forwarded: all but the default ports.
+pub fn unusual_ports(ports: impl IntoIterator<Item = u16>) -> BTreeSet<u16> {
+    ports.into_iter().filter(|port| *port != 0 && !DEFAULT_AGENT_PORTS.contains(port)).collect()
 }
 
 #[cfg(test)]

@@ -15,6 +15,7 @@ use agent_cluster::load_shedding::rate::RateLimiter;
 use agent_cluster::replication::Replication;
 use agent_cluster::wan::WanSettings;
 use agent_cluster::wan::fleet::FleetSettings;
+use agent_core::fleet::forward::unusual_ports;
 use agent_core::level::HIGHEST_SUPPORTED_LEVEL;
 use agent_core::local::{self, Definitions};
 use agent_core::origin::{Policy, ScriptPolicy};
@@ -261,6 +262,7 @@ fn member_identity(identity: &AgentIdentity, expect: u32) -> gossip::MemberIdent
         wan_port: None,
         ca: None,
         release: None,
+        unusual_ports: Default::default(),
     }
 }
 
@@ -292,7 +294,10 @@ fn lan_pool_settings(config: &Config, identity: &AgentIdentity) -> gossip::PoolS
     }
     let port = config.network.ports.serf_lan.unwrap_or(0);
     gossip::PoolSettings {
-        identity: member_identity(identity, config.server.bootstrap_expect),
+        identity: gossip::MemberIdentity {
+            unusual_ports: unusual_ports(super::fleet::agent_ports(config)),
+            ..member_identity(identity, config.server.bootstrap_expect)
+        },
         bind: SocketAddr::new(gossip.bind.unwrap_or(config.network.bind), port),
         advertise: SocketAddr::new(config.network.advertise, port),
         timing: gossip.timing,

@@ -12,7 +12,8 @@ fn member(name: &str, address: &str, status: Status) -> Member {
         name: name.into(),
         id: "00000000-0000-0000-0000-000000000001".parse().expect("a node ID"),
         address: format!("{address}:7301").parse().expect("an address"),
-        tags: Tags::new([("port".to_owned(), "7300".to_owned())].into()).expect("small tags"),
+        tags: Tags::new([("port".into(), "7300".into()), (UNUSUAL_PORTS_TAG.into(), "7500,7600".into())].into())
+            .expect("small tags"),
         revision: 0,
     };
     Member { profile: Arc::new(profile), status, incarnation: 0 }
@@ -60,9 +61,14 @@ fn only_listed_targets_are_resolved() {
 fn the_ports_of_agents_are_refused_even_if_they_are_listed() {
     let own = ["box:80", "10.0.0.1:80", "127.0.0.9:80", "[::ffff:127.0.0.1]:80"];
     let others = ["till-1:80", "10.0.0.2:80", "till-1:7300", "till-1:7301", "till-1:8600", "10.0.0.50:8500"];
-    for target in own.into_iter().chain(others) {
+    let advertised = ["till-1:7500", "till-2:7600", "10.0.0.2:7600"];
+    for target in own.into_iter().chain(others).chain(advertised) {
         assert_eq!(resolve(&[target], target), Err(Refusal::AgentPort), "{target}");
     }
+    for target in ["till-1:750", "10.0.0.50:7500"] {
+        assert!(resolve(&[target], target).is_ok(), "{target}");
+    }
+    assert_eq!(unusual_ports([8500, 0, 7500, 7500]), BTreeSet::from([7500]));
 }
 
 #[test]
