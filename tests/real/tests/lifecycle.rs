@@ -58,6 +58,29 @@ fn the_agent_exits_on_sigint_as_consul_does() {
 }
 
 #[test]
+fn validation_fails_for_the_definitions_and_certificates_that_would_stop_a_start() {
+    let directory = tempfile::tempdir().unwrap();
+    let data_dir = directory.path().join("data");
+    let validate = |text: &str| {
+        let mut command = std::process::Command::new(Binary::Lictor.path());
+        command.args(["agent", "-validate", "-bind=127.0.0.1", "-hcl", text, "-data-dir"]).arg(&data_dir);
+        let output = command.output().unwrap();
+        (output.status.success(), String::from_utf8_lossy(&output.stderr).into_owned())
+    };
+    let script = r#"check { name = "a" args = ["true"] interval = "1s" }"#;
+    for (text, reason) in [
+        (script, "Scripts are disabled"),
+        (r#"check { name = "a" ttl = "1s" service_id = "gone" }"#, r#"ServiceID "gone" does not exist"#),
+        (r#"verify_outgoing = true ca_file = "/missing/ca.pem""#, "/missing/ca.pem"),
+    ] {
+        let (is_valid, output) = validate(text);
+        assert!(!is_valid && output.contains(reason), "{text}: {output}");
+    }
+    let (is_valid, output) = validate(&format!("enable_local_script_checks = true {script}"));
+    assert!(is_valid && !data_dir.exists(), "{output}");
+}
+
+#[test]
 fn leave_exits_with_code_0() {
     for binary in [Binary::Consul, Binary::Lictor] {
         let mut agent = Agent::start(binary, &["-dev"]);

@@ -31,6 +31,7 @@ mod templates;
 #[cfg(test)]
 mod tests;
 mod unix_socket;
+mod validate;
 pub mod watches;
 
 use std::io;
@@ -72,6 +73,7 @@ use disks::Disks;
 pub use error::AgentError;
 pub(crate) use fleet::limits_from_summary;
 pub use settings::Settings;
+pub(crate) use validate::validate_startup;
 
 use client::ClientParts;
 use running::BackgroundTasks;

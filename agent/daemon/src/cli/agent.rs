@@ -51,7 +51,7 @@ pub const COMMANDS: &[Command] = &[
 /// Runs until the agent leaves or is stopped. The agent prints its own log.
 fn run(invocation: &mut Invocation) -> Result<(), Failure> {
     if invocation.flags.bool("validate") {
-        return config::check(&invocation.flags).map_err(|error| Failure::new(error.with_hints()));
+        return agent::validate_startup(&invocation.flags).map_err(Failure::new);
     }
     match agent::command::run(&invocation.flags, invocation.program) {
         0 => Ok(()),

@@ -147,9 +147,9 @@ pub fn load(given: &ParsedFlags) -> Result<LoadedConfig, ConfigError> {
 ///
 /// # Errors
 /// A source cannot be read, or the merged settings are invalid, as in [`load`].
-pub fn check(given: &ParsedFlags) -> Result<(), ConfigError> {
+pub fn check(given: &ParsedFlags) -> Result<LoadedConfig, ConfigError> {
     let loopback: Vec<Interface> = interfaces::all().into_iter().filter(|found| found.address.is_loopback()).collect();
-    load(given).or_else(|error| load_with_interfaces(given, &loopback).map_err(|_| error)).map(drop)
+    load(given).or_else(|error| load_with_interfaces(given, &loopback).map_err(|_| error))
 }
 
 fn load_with_interfaces(given: &ParsedFlags, host: &[Interface]) -> Result<LoadedConfig, ConfigError> {

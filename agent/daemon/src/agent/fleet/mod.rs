@@ -37,7 +37,7 @@ use agent_core::local::Input;
 use agent_core::origin::Policy;
 use agent_core::state::kv::VALUE_BYTES_MAX;
 use agent_endpoints::Api;
-use agent_local::plugin::Plugins;
+use agent_local::plugin::{PluginDeclarations, Plugins};
 use agent_template::Ledger;
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::task::JoinSet;
@@ -72,15 +72,8 @@ impl StoredHubDefinitions {
         access: &AccessControl,
     ) -> StoredHubDefinitions {
         let slots = plugins.map(Plugins::slots).unwrap_or_default();
-        let config = NodeConfig {
-            name: settings.identity.node_name.clone(),
-            meta: settings.adjustable.meta.clone(),
-            limits: settings.config.fleet.clone(),
-            policy: Policy::clone(&settings.local.policy),
-            plugins: slots.iter().map(|(name, slot)| (name.clone(), slot.settings.clone())).collect(),
-            template_destinations: settings.template_destinations.clone(),
-            agent_ports: agent_ports(&settings.config),
-        };
+        let declared = slots.iter().map(|(name, slot)| (name.clone(), slot.settings.clone())).collect();
+        let config = node_config(settings, declared);
         access.configure_node_tokens(&config.meta, &config.limits.dns_policy);
         let received = source::load(settings.config.data_dir.as_deref()).await;
         let guard = guard::count_start(settings.config.data_dir.as_deref(), &received).await;
@@ -114,6 +107,26 @@ impl StoredHubDefinitions {
             guard_changed: Notify::new(),
         })
     }
+}
+
+fn node_config(settings: &Settings, plugins: PluginDeclarations) -> NodeConfig {
+    NodeConfig {
+        name: settings.identity.node_name.clone(),
+        meta: settings.adjustable.meta.clone(),
+        limits: settings.config.fleet.clone(),
+        policy: Policy::clone(&settings.local.policy),
+        plugins,
+        template_destinations: settings.template_destinations.clone(),
+        agent_ports: agent_ports(&settings.config),
+    }
+}
+
+/// Adds the plugins and the policy that [`StoredHubDefinitions::load`] would add, but writes nothing.
+pub(super) async fn add_plugins_for_validation(settings: &mut Settings) {
+    let config = node_config(settings, settings.config.plugins.declared.clone());
+    let plan = Plan::build_without_tokens(&config, &source::load(settings.config.data_dir.as_deref()).await);
+    settings.local.plugins = plan.plugins.keys().map(|name| (name.clone(), None)).collect();
+    settings.local.policy = plan.policy;
 }
 
 struct Inputs {
@@ -240,7 +253,7 @@ fn set_site_limits(api: &Api, config: &NodeConfig) {
 }
 
 /// Returns the TCP ports on which an agent listens.
-fn agent_ports(config: &Config) -> Vec<u16> {
+pub(super) fn agent_ports(config: &Config) -> Vec<u16> {
     let (ports, dns) = (&config.network.ports, &config.network.encrypted_dns);
     let encrypted_dns = dns.tls.iter().chain(&dns.https).map(|address| address.port());
     let others = [ports.http, ports.https, ports.dns, ports.server, ports.serf_lan, ports.serf_wan];
