@@ -9,6 +9,7 @@ use agent_core::acl::rules::Kind;
 use agent_core::digest::Digest;
 use agent_core::fleet::access::{ItemAuthorizer, Need, changes_policies};
 use agent_core::fleet::desired::{Definition, ItemKind, Revision, RevisionId, store};
+use agent_core::fleet::release::Part;
 use agent_core::fleet::rollout::operations::RolloutError;
 use agent_core::state::State;
 use agent_http::message::authorize::{Access, PERMISSION_DENIED_MESSAGE, Resource};
@@ -56,6 +57,14 @@ impl LimitedCaller {
             caller.authorizer(state).require_change(&old, &new).map_err(denied)
         };
         run_on_revisions(api, authorize).await?
+    }
+
+    /// Authorizes uploading a file of a release, which needs the permission to assign some release.
+    pub fn require_release_upload(&self) -> Result<(), ApiError> {
+        match Part::ALL.into_iter().any(|part| self.0.rights.allows(Access::Write, Resource::Key(part.key()))) {
+            true => Ok(()),
+            false => Err(denied("uploading a release needs write on the keys below \"lictor-release/\"")),
+        }
     }
 
     /// Authorizes reading stored content.

@@ -103,6 +103,23 @@ fn a_pipeline_token_can_change_only_the_items_that_its_acl_rules_allow() {
 }
 
 #[test]
+fn only_a_token_that_may_assign_a_release_can_upload_its_files() {
+    let hub = Hub::start("deny");
+    let pipeline = hub.create_token("pipeline", PIPELINE_RULES);
+    let rules = r#"fleet = "write" key_prefix "lictor-release/" { policy = "write" }"#;
+    let publisher = hub.create_token("publisher", rules);
+    let upload = |token: &str, body: &[u8]| {
+        let path = format!("/v1/fleet/release-file/{}?size=9&offset=0&token={token}", "0".repeat(64));
+        let response = request(hub.agent.address, "PUT", &path, body);
+        (response.status, response.text().trim().to_owned())
+    };
+    let (status, text) = upload(&pipeline, b"part");
+    assert!(status == 403 && text.contains("lictor-release/"), "{status}: {text}");
+    assert_eq!(upload(&pipeline, b""), (200, "0".to_owned()), "an apply may ask what is missing");
+    assert_eq!(upload(&publisher, b"part"), (200, "4".to_owned()));
+}
+
+#[test]
 fn an_on_call_token_can_undo_a_rollout_unless_the_undo_restores_an_acl_policy() {
     let hub = Hub::start("deny");
     let on_call = &hub.create_token("on-call", ON_CALL_RULES);

@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use agent_cluster::rpc::{HttpHead, RequestHead};
+use agent_core::acl::rules::Kind;
 use agent_core::fleet::release::transfer::{ChunkRequest, upload_offset};
 use agent_gossip::Status;
 use agent_http::message::{ApiError, Request, Response};
@@ -16,6 +17,7 @@ use tokio::time::timeout;
 
 use super::parse_chunk_request;
 use crate::ServerApi;
+use crate::fleet::access::LimitedCaller;
 use crate::fleet::blob::catch_up_and_require_hub;
 
 /// How long another server may take to store a chunk, which includes verifying the file after its last chunk.
@@ -26,6 +28,10 @@ pub(super) async fn upload(api: &ServerApi, request: &Request) -> Result<Respons
     let chunk = parse_chunk_request(request, request.path_after_pattern())?;
     if request.body.len() as u64 > chunk.blob.size - chunk.offset {
         return Err(ApiError::bad_request("the body extends beyond the size of the file"));
+    }
+    // Every apply asks what is missing, even if it leaves the releases as they are.
+    if let Some(caller) = LimitedCaller::of(request, Kind::Fleet)?.filter(|_| !request.body.is_empty()) {
+        caller.require_release_upload()?;
     }
     let offset = match request.has_parameter("single-server") {
         true => store_here(api, request, chunk).await?,
