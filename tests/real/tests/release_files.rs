@@ -3,7 +3,7 @@
 use std::fs;
 use std::net::Ipv4Addr;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use agent_core::fleet::blob::BlobRef;
 use agent_core::fleet::release::{Encoding, Manifest, Package, ReleaseFile, SignedRelease};
@@ -13,10 +13,14 @@ use real::agent::{Agent, write_config_file};
 use real::http::request;
 use real::pool::poll_until;
 use ring::rand::{SecureRandom, SystemRandom};
+use rustix::process::Signal;
 use serde_json::Value;
 
 /// The timeout for each wait. It allows for elections on a busy machine.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// How long a server waits for another server's chunk.
+const SIBLING_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[test]
 fn a_release_file_survives_the_loss_of_a_hub_server_and_reaches_only_its_own_site() {
@@ -43,7 +47,7 @@ fn a_release_file_survives_the_loss_of_a_hub_server_and_reaches_only_its_own_sit
     });
     let (fleet, mut content) = (disk.path().join("fleet"), vec![0; 600_000]);
     SystemRandom::new().fill(&mut content).unwrap();
-    let blob = write_release(&fleet.join("releases/r1"), &content);
+    let [blob] = write_release(&fleet.join("releases/r1"), [&content[..]]);
     let apply = |text: &str| {
         fs::write(fleet.join("fleet.hcl"), text).unwrap();
         run(&hub, &["fleet", "apply", "-detach", &fleet.display().to_string()])
@@ -83,16 +87,49 @@ fn a_release_file_survives_the_loss_of_a_hub_server_and_reaches_only_its_own_sit
     assert!(!disk.path().join("other/releases/files").join(blob.digest.hex()).exists());
 }
 
-/// Writes a release whose only download is `content`.
-fn write_release(directory: &Path, content: &[u8]) -> BlobRef {
-    let blob = BlobRef::of(content);
-    let file = ReleaseFile { content: blob, packages: vec![Package { blob, encoding: Encoding::Lzma2, base: None }] };
+#[test]
+fn a_server_that_does_not_respond_delays_only_the_first_file_of_a_download() {
+    let disk = tempfile::tempdir().unwrap();
+    let arguments = ["-server", "-bootstrap", "-datacenter=hub"];
+    let mut hub = Agent::start_member(disk.path(), "hub", unique_address(), &[], &arguments);
+    let (addresses, arguments) =
+        ([(); 3].map(|()| unique_address()), ["-server", "-bootstrap-expect=3", "-datacenter=shop"]);
+    let servers = [0, 1, 2]
+        .map(|it| Agent::start_member(disk.path(), &format!("box{it}"), addresses[it], &addresses, &arguments));
+    hub.wait_for_leadership();
+    let invitation = run(&hub, &["invite", "-site"]).lines().next().unwrap().to_owned();
+    poll_until(WAIT_TIMEOUT, "the admission", || servers[0].run_cli(&["join", "-wan", &invitation]).0.then_some(()));
+    let fleet = disk.path().join("fleet");
+    let [first, second] = write_release(&fleet.join("r1"), [&b"first"[..], &b"second"[..]]);
+    fs::write(fleet.join("fleet.hcl"), r#"assignment "all" { release = "r1" }"#).unwrap();
+    run(&hub, &["fleet", "apply", "-detach", &fleet.display().to_string()]);
+    wait_for_json(&hub, "/v1/site/shop", |site| site["Report"]["AppliedRevision"] == 1);
+    let leader = poll_until(WAIT_TIMEOUT, "a leader", || {
+        let leader = request(addresses[0], "GET", "/v1/status/leader", b"").text();
+        addresses.iter().position(|address| leader.contains(&format!("{address}:")))
+    });
+
+    servers[(leader + 1) % 3].signal(Signal::STOP);
+    let download = |blob| poll_until(WAIT_TIMEOUT, "the file", || read_file(&servers[leader], blob).ok());
+    assert_eq!(download(first), b"first");
+    let started = Instant::now();
+    assert_eq!(download(second), b"second");
+    assert!(started.elapsed() < SIBLING_TIMEOUT, "the second file has waited for the stopped server too");
+}
+
+/// Writes a release whose downloads are `contents`.
+fn write_release<const N: usize>(directory: &Path, contents: [&[u8]; N]) -> [BlobRef; N] {
+    let blobs = contents.map(BlobRef::of);
+    let packages = blobs.map(|blob| Package { blob, encoding: Encoding::Lzma2, base: None }).to_vec();
+    let file = ReleaseFile { content: blobs[0], packages };
     let manifest = Manifest { name: "r1".into(), sequence: 1, config: Some(file), ..Manifest::default() };
     let text = SignedRelease::sign(&manifest, &[SigningKey::from_seed(&[1; 32]).0]).expect("a valid manifest");
     fs::create_dir_all(directory.join("files")).expect("a writable directory");
     fs::write(directory.join("release.json"), text).expect("a writable file");
-    fs::write(directory.join("files").join(blob.digest.hex()), content).expect("a writable file");
-    blob
+    for (blob, content) in blobs.iter().zip(contents) {
+        fs::write(directory.join("files").join(blob.digest.hex()), content).expect("a writable file");
+    }
+    blobs
 }
 
 fn run(agent: &Agent, words: &[&str]) -> String {

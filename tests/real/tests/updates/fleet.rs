@@ -35,13 +35,15 @@ fn bad_releases_are_undone_at_the_first_stage() {
     let foreign = hub.root.path().join("foreign");
     fs::write(&foreign, foreign_executable()).unwrap();
     let release = || hub.publisher.release();
+    // The hub's timeout starts before the node's, so only the node learns the cause.
+    let silent = "shop-0: stopped responding after it was sent the revision";
     let cases = [
         ("exits-at-once", release().script("#!/bin/sh\nexit 3\n"), "exited with status 3"),
         ("exits", release().script(&script_that_runs("exit 0")), "exited with status 0"),
-        ("mislabeled", release().binary(&foreign), "release mislabeled "),
+        ("mislabeled", release().binary(&foreign), "release mislabeled could not be executed"),
         ("other-cpu", release().script(&working_script()).platform("riscv64-edge"), "has no binary for"),
-        ("hangs", release().script(&script_that_runs("exec sleep 1000")), "shop-0: "),
-        ("cuts-uplink", release().fragment(CUTS_THE_UPLINK), "shop-0: "),
+        ("hangs", release().script(&script_that_runs("exec sleep 1000")), silent),
+        ("cuts-uplink", release().fragment(CUTS_THE_UPLINK), silent),
     ];
     for (name, release, reason) in cases {
         hub.publish(name, release);
@@ -49,7 +51,16 @@ fn bad_releases_are_undone_at_the_first_stage() {
         assert!(code == Some(2) && output.contains("was undone") && output.contains(reason), "{name}: {output}");
         hub.wait_until_healthy(count);
         sites[0][0].wait_for_release("");
+        if name == "hangs" {
+            poll_until(DEADLINE, "the crash report", || {
+                let (_, logs) = hub.agent.run_cli(&["site", "logs", "shop-0"]);
+                let is_title =
+                    |line: &str| line.starts_with("CRASH") && line.ends_with("hung for 20s while it ran release hangs");
+                logs.lines().any(is_title).then_some(())
+            });
+        }
     }
+    assert!(sites[0][0].count_lines("release cuts-uplink did not reach the hub for 20s") >= 1);
     assert_eq!(sites[0][0].count_lines("restarting the agent with release"), 3, "the others fail before a restart");
     assert!(sites[0][0].count_lines("restarting the agent with the installed version") >= 1);
     for node in sites[1..].iter_mut().flatten() {

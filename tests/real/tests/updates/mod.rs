@@ -67,6 +67,7 @@ impl Hub {
         let addresses: Vec<Ipv4Addr> = (0..servers + tills).map(|_| unique_address()).collect();
         let start = |(number, address): (usize, &Ipv4Addr)| {
             let mut arguments = vec![format!("-datacenter={site}"), "-profile=edge".to_owned()];
+            arguments.push("-hcl=fleet { allow_diagnostics = true }".to_owned());
             arguments.extend(
                 pins_key.then(|| format!("-hcl=fleet {{ release_keys = [{:?}] }}", self.publisher.public_key())),
             );
