@@ -126,6 +126,18 @@ fn a_site_prefetches_a_revision_and_applies_it_when_the_maintenance_window_opens
 }
 
 #[test]
+fn a_site_that_a_revision_does_not_affect_is_not_counted_as_waiting() {
+    let fleet = Fleet::start();
+    fleet.close_window();
+    let directory = fleet.root.path().join("fleet");
+    let other = r#"assignment "other" { sites = { ring = "9" } keys "other/" { values = { a = "b" } } }"#;
+    fs::write(directory.join("other.hcl"), other).unwrap();
+    let output = fleet.apply("1", &[]);
+    assert!(output.contains("Revision 2 is the stable revision") && !output.contains("maintenance window"), "{output}");
+    fleet.wait_for_revision(2);
+}
+
+#[test]
 fn a_site_that_reconnects_outside_its_window_keeps_its_revision() {
     let mut fleet = Fleet::start();
     fleet.close_window();

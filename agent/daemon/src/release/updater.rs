@@ -130,7 +130,11 @@ impl Task {
             }
             Action::Test { revision, opens_connection } => {
                 let contact = contact_hub(&api, revision, opens_connection).await;
+                let was_waiting = self.updater.waits_for_window(api.env.now());
                 self.updater.record_test(contact, api.env.now());
+                if !was_waiting && self.updater.waits_for_window(api.env.now()) {
+                    tracing::info!("release: waiting for the maintenance window to restart");
+                }
             }
             Action::TakeTurn => {
                 let Api::Server(server) = &*api else { unreachable!("only servers take turns") };

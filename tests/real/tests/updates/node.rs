@@ -117,6 +117,42 @@ fn the_supervisor_forwards_signals_and_falls_back_to_the_installed_binary() {
 }
 
 #[test]
+fn a_node_whose_download_outlasts_its_window_restarts_in_the_next_window() {
+    let (hub, mut node) = start_shop();
+    let (waiting, gate) = (hub.root.path().join("waiting"), hub.root.path().join("gate"));
+    let script = format!(
+        "#!/bin/sh\ntouch {waiting:?}\nuntil [ -e {gate:?} ]; do sleep 0.1; done\nexec {:?} \"$@\"\n",
+        Binary::Lictor.path()
+    );
+    hub.publish("slow", hub.publisher.release().script(&script));
+    let write_window = |start: &str, end: &str| {
+        let (succeeded, output) =
+            hub.agent.run_cli(&["site", "window", "write", start, end, "-time-zone=UTC", "nights"]);
+        assert!(succeeded, "{output}");
+    };
+    let (_, output) = hub.apply("slow", &["-stages=1", "-wait=1s", "-timeout=40s", "-detach"]);
+    assert!(output.contains("-timeout=40s may be too short for a site with 3 servers"), "{output}");
+    poll_until(DEADLINE, "the validation", || waiting.exists().then_some(()));
+    let hour = (std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() / 3600 + 12) % 24;
+    write_window(&format!("-start={hour:02}:00"), &format!("-end={hour:02}:30"));
+    fs::write(&gate, "").unwrap();
+
+    node.agent.wait_for_line("release: waiting for the maintenance window");
+    poll_until(DEADLINE, "the wait at the hub", || {
+        hub.agent.run_cli(&["rollout", "status"]).1.contains("1 site waits for its maintenance window").then_some(())
+    });
+    assert_eq!(node.count_lines("restarting the agent"), 0);
+
+    write_window("-start=00:00", "-end=24:00");
+    node.wait_for_release("slow");
+    poll_until(DEADLINE, "the end of the rollout", || {
+        hub.agent.run_cli(&["rollout", "status"]).1.contains("is the stable revision").then_some(())
+    });
+    let (_, output) = hub.agent.run_cli(&["rollout", "undo"]);
+    assert!(output.contains("Nodes that have confirmed it keep running it"), "{output}");
+}
+
+#[test]
 fn a_newer_installed_version_wins() {
     let (hub, mut node) = start_shop();
     hub.publish("ancient", hub.publisher.release().script("#!/bin/sh\nexit 1\n").version("0.1.0"));

@@ -144,7 +144,8 @@ impl World<'_> {
             Action::Test { revision, opens_connection } => {
                 let is_stable = revision == self.hub.stable.id || self.has_bug(Bug::AlwaysStable);
                 let has_own_connection = opens_connection && self.can_dial_hub(index);
-                let contact = self.reaches_hub(index).then_some(HubContact { is_stable, has_own_connection });
+                let contact = HubContact { is_stable, has_own_connection, ..HubContact::default() };
+                let contact = self.reaches_hub(index).then_some(contact);
                 self.nodes[index].work += 1;
                 let agent = self.agent_mut(index);
                 if contact.is_some() && has_own_connection == opens_connection {

@@ -1,6 +1,11 @@
 //! `rollout undo`.
 
+use std::collections::BTreeSet;
+
 use agent_api::rollout::{DeliveryStatus, Phase, RolloutDetails};
+use agent_core::fleet::blob::BlobRef;
+use agent_core::fleet::desired::{Revision, RevisionId};
+use agent_core::fleet::release::transfer::part_of_item;
 
 use super::{ROLLOUT_PATH, display, fetch_rollout_status, format_site_count};
 use crate::client::Call;
@@ -16,7 +21,10 @@ pub(super) fn undo(run: &mut Invocation) -> Result<(), Failure> {
     let after = status.rollout.as_ref();
     let mut lines = match before.filter(|before| after.is_some_and(|after| after.id == before.id)) {
         Some(before) if before.phase == Phase::Undone => vec![describe_repeated_undo(&before)],
-        Some(before) => [display::format_headline(&status)].into_iter().chain(describe_side_effects(&before)).collect(),
+        Some(before) => {
+            let effects = describe_side_effects(&before).into_iter().chain(describe_kept_release(run, &before));
+            [display::format_headline(&status)].into_iter().chain(effects).collect()
+        }
         None => vec![display::format_headline(&status)],
     };
     lines.extend(after.and_then(display::format_undo_failures));
@@ -52,4 +60,20 @@ fn describe_side_effects(rollout: &RolloutDetails) -> Vec<String> {
         ));
     }
     effects
+}
+
+/// Warns if a complete rollout has delivered a release. Says nothing if the token may not read the revisions.
+fn describe_kept_release(run: &Invocation, RolloutDetails { from, to, phase, .. }: &RolloutDetails) -> Option<String> {
+    let releases = |id: RevisionId| {
+        let call = Call::get(format!("/v1/fleet/revision/{id}"));
+        let revision: Revision = request_json(run, "reading a revision", call).ok()?;
+        let items = revision.items().filter(|item| part_of_item(item.kind, &item.name).is_some());
+        Some(items.map(|item| item.content).collect::<BTreeSet<BlobRef>>())
+    };
+    (*phase == Phase::Complete && !releases(*to)?.is_subset(&releases(*from)?)).then(|| {
+        format!(
+            "Revision {to} has a new release. Nodes that have confirmed it keep running it, and report a problem. To \
+             go back, create a new release from the old files, and apply that."
+        )
+    })
 }

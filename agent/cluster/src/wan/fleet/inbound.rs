@@ -271,7 +271,7 @@ impl Connection {
     ) -> io::Result<()> {
         match request {
             ReleaseRequest::ReleaseRevision(revision) => {
-                let reply = encode(&self.fleet.revision_stability(revision).await);
+                let reply = encode(&self.fleet.revision_stability(site, revision).await);
                 write(&mut stream, &(), &reply).await
             }
             ReleaseRequest::ReleaseChunk(chunk) => {

@@ -9,7 +9,7 @@ use agent_core::fleet::desired::RevisionId;
 use agent_core::fleet::registry::Site;
 use agent_core::fleet::report::SiteState;
 use agent_core::fleet::rollout::{Phase, Rollout};
-use agent_core::fleet::window::{self, Calendar, WindowState, WindowStatus, WindowWait};
+use agent_core::fleet::window::{self, Calendar, RestartPermission, WindowState, WindowStatus, WindowWait};
 use agent_core::state::tables::Index;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -63,12 +63,28 @@ impl Fleet {
         closed.filter(|_| !rollout.is_exempt_from_windows(site, running, next))
     }
 
-    /// Returns the closed window that keeps the active rollout's revision from a site.
+    /// Which nodes of a site may restart now for the releases of `revision`.
+    pub(super) fn restart_permission(&self, name: &str, revision: RevisionId) -> RestartPermission {
+        let is_closed = |site: &Arc<Site>| self.window_status(name, site).is_some_and(|window| window.is_closed());
+        let Some(site) = self.site(name).filter(is_closed) else { return RestartPermission::All };
+        match self.current_targets(&self.deps.store.snapshot()) {
+            Some(targets) => targets.rollout().restarts_outside_window(&site, revision, self.env.clock.wall_ms()),
+            None => RestartPermission::Nobody,
+        }
+    }
+
+    /// Returns the closed window that keeps the active rollout's revision from a site, or that would keep the site's
+    /// remaining nodes from restarting for it.
     pub(super) fn rollout_window(&self, name: &str, site: &Site) -> Option<WindowStatus> {
         let closed = self.window_status(name, site).filter(WindowStatus::is_closed)?;
         let targets = self.current_targets(&self.deps.store.snapshot())?;
-        let (rollout, running) = (targets.rollout(), self.report(name).map_or(0, |stored| stored.report.applied));
-        let waits = running != rollout.to && !rollout.is_exempt_from_windows(site, running, rollout.to);
+        let (rollout, now_ms) = (targets.rollout(), self.env.clock.wall_ms());
+        let (running, is_converged) =
+            self.report(name).map_or((0, false), |stored| (stored.report.applied, stored.report.converged));
+        let waits = match running == rollout.to {
+            true => !is_converged && rollout.restarts_outside_window(site, running, now_ms) != RestartPermission::All,
+            false => !rollout.is_exempt_from_windows(site, running, rollout.to),
+        };
         (waits && rollout.phase.is_active()).then_some(closed)
     }
 
@@ -98,7 +114,8 @@ impl Fleet {
             _ if !self.has_windows() => None,
             Phase::Running => rollout.window_wait,
             _ => {
-                let windows = self.site_states().into_iter().filter_map(|site| self.window_of_site_behind(&site));
+                let sites = self.without_unaffected_sites(self.site_states(), rollout.from, rollout.to);
+                let windows = sites.into_iter().filter_map(|site| self.window_of_site_behind(&site));
                 WindowWait::of(windows.map(|window| window.opens_ms()))
             }
         }?;

@@ -8,6 +8,7 @@ use super::{AssignedReleases, Candidate, Record};
 use crate::Instant;
 use crate::fleet::desired::RevisionId;
 use crate::fleet::report::{NodeProgress, Problem, ProblemKind};
+use crate::fleet::window::RestartPermission;
 
 /// The start of the name of the problem that a node reports about its assigned releases.
 pub const PROBLEM_PREFIX: &str = "lictor:release-";
@@ -54,6 +55,8 @@ pub struct HubContact {
     pub is_stable: bool,
     /// Whether this server has opened its own connection to the hub.
     pub has_own_connection: bool,
+    /// What the site's maintenance window permits, by the hub's clock.
+    pub restarts: RestartPermission,
 }
 
 /// Why [`Action::Stage`] has failed.

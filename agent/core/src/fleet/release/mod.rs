@@ -39,7 +39,7 @@ pub use record::{Compatibility, FailureCause, Record, ReleaseRef, Selection, Tri
 pub use signature::{InvalidReleaseKey, ReleaseKey, SIGNED_RELEASE_BYTES_MAX, SignedRelease};
 pub use supervisor::{Exit, Launch, LaunchMode, Supervisor};
 pub use turn::{TurnDecision, TurnQueue, end_turn_ops};
-pub use updater::Updater;
+pub use updater::{Updater, timeout_for_servers};
 
 use super::applied::item_id;
 use super::desired::ItemKind;

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use super::*;
 use crate::Instant;
 use crate::fleet::blob::BlobRef;
+use crate::fleet::window::RestartPermission;
 use crate::plugin::signature::SigningKey;
 use crate::state::tables::DocumentOp;
 use crate::state::{Command, Proposal, Reply, State, apply};
@@ -139,6 +140,44 @@ fn a_server_does_not_restart_if_the_quorum_needs_it() {
     }
 }
 
+#[test]
+fn a_server_waits_for_its_window_without_the_turn_and_without_opening_connections() {
+    let mut updater = staged_updater(NodeFacts { is_server: true, ..node() });
+    let test = |opens_connection| Action::Test { revision: 1, opens_connection };
+    assert_eq!(updater.step(at(0)), test(true));
+    updater.record_test(contact(RestartPermission::Nobody), at(0));
+    assert_eq!(updater.step(at(0)), Action::Wait(Some(at(60))));
+    assert_eq!(updater.step(at(60)), test(false));
+    updater.record_test(contact(RestartPermission::UndoOnly), at(60));
+    assert_eq!(updater.step(at(60)), Action::Wait(Some(at(120))));
+    assert_eq!(updater.status(at(60)), UpdateStatus { revision: 1, is_settled: false, problem: None });
+
+    updater.record_test(contact(RestartPermission::All), at(120));
+    assert_eq!(updater.step(at(120)), test(true));
+    updater.record_test(contact(RestartPermission::All), at(120));
+    assert_eq!(updater.step(at(120)), Action::TakeTurn);
+
+    // The window closes while another server has the turn.
+    updater.record_turn(TurnResult::Busy, at(179));
+    assert_eq!(updater.step(at(180)), test(true));
+    updater.record_test(contact(RestartPermission::Nobody), at(180));
+    assert_eq!(updater.step(at(180)), Action::EndTurn);
+}
+
+#[test]
+fn a_client_agent_restarts_outside_its_window_only_right_after_its_start() {
+    for (seconds, restarts) in [(10, true), (300, false)] {
+        let mut updater = staged_updater(node());
+        updater.record_test(contact(RestartPermission::Nobody), at(seconds));
+        assert_eq!(matches!(updater.step(at(seconds)), Action::Store(_)), restarts, "after {seconds} seconds");
+    }
+}
+
+#[test]
+fn the_timeout_grows_with_the_number_of_servers() {
+    assert_eq!([1, 3, 5].map(|servers| timeout_for_servers(servers).as_secs() / 60), [1, 2, 7]);
+}
+
 /// The supervisors of all earlier versions read and write these formats. Only add fields that can be lost.
 #[test]
 fn the_record_and_the_launch_keep_their_format() {
@@ -256,4 +295,22 @@ fn write(state: &mut State, ops: Vec<DocumentOp>) -> bool {
     let index = state.index + 1;
     let proposal = Proposal { id: index.into(), now_ms: 0, command: Command::Documents(ops) };
     apply(state, index, &proposal).reply != Reply::Bool(false)
+}
+
+fn at(seconds: u64) -> Instant {
+    Instant::from_start(Duration::from_secs(seconds))
+}
+
+fn contact(restarts: RestartPermission) -> Option<HubContact> {
+    Some(HubContact { restarts, ..HubContact::default() })
+}
+
+/// The updater of an agent that has just started and staged a release, with a timeout of 10 minutes.
+fn staged_updater(node: NodeFacts) -> Updater {
+    let mut updater = Updater::new(node, Launch::default(), Record::default(), at(0));
+    let releases = both(&manifest(5), &[1]);
+    updater.assign(Assignment { revision: 1, timeout: Duration::from_secs(600), releases }, at(0));
+    updater.record_end_of_turn(true, at(0));
+    updater.record_staging(Ok(()), at(0));
+    updater
 }

@@ -19,6 +19,8 @@ use crate::digest::Digest;
 use crate::fleet::blob::BlobRef;
 use crate::fleet::desired::store::newest_revision_id;
 use crate::fleet::desired::{ItemKind, Items, RevisionId};
+use crate::fleet::trailer::is_default;
+use crate::fleet::window::RestartPermission;
 use crate::state::State;
 
 /// The maximum size of a chunk.
@@ -53,7 +55,7 @@ pub enum ChunkScope {
 pub enum ReleaseRequest {
     /// Requests a chunk. The response is a [`ChunkReply`].
     ReleaseChunk(ChunkRequest),
-    /// Asks whether a revision is stable. The response is a [`Stability`] trailer.
+    /// Asks whether a revision is stable, and whether nodes may restart. The response is a [`Stability`] trailer.
     ReleaseRevision(RevisionId),
 }
 
@@ -67,6 +69,9 @@ pub type ChunkReply = Result<bool, FetchError>;
 pub struct Stability {
     /// The result of [`State::is_revision_final`].
     pub is_stable: bool,
+    /// Whether the site's nodes may restart for the revision now.
+    #[serde(skip_serializing_if = "is_default")]
+    pub restarts: RestartPermission,
 }
 
 /// Why a server cannot provide a file. The messages are short, because a site's report truncates them. Variants are

@@ -19,6 +19,7 @@ use super::{AssignedReleases, Candidate, Launch, LaunchMode, NodeFacts, Part, Re
 use crate::Instant;
 use crate::backoff::Backoff;
 use crate::digest::Digest;
+use crate::fleet::window::RestartPermission;
 
 /// The numbers of failed attempts after which a node waits for another revision: those that the release has certainly
 /// caused, and all of them.
@@ -35,11 +36,32 @@ const TEST_INTERVAL_MAX: Duration = Duration::from_secs(30);
 /// A trial begins only if the node has reached the hub this recently.
 const CONTACT_AGE_MAX: Duration = Duration::from_secs(60);
 
+/// How long after its start a client agent may restart outside the maintenance window, for releases that were assigned
+/// before the start. A till that is off during every window would otherwise never be updated.
+const CATCH_UP_TIME: Duration = Duration::from_secs(300);
+
+/// The time that [`timeout_for_servers`] allows a server to restart and to rejoin its site.
+const SERVER_RESTART_TIME: Duration = Duration::from_secs(15);
+
 /// The longest time that a proven release must run before it is confirmed.
 const PROBATION_MAX: Duration = Duration::from_secs(60);
 
 /// How long a node runs its last resort before it repairs and tries its confirmed releases again.
 const LAST_RESORT_TIME: Duration = Duration::from_secs(3600);
+
+fn test_interval(timeout: Duration) -> Duration {
+    (timeout / 10).min(TEST_INTERVAL_MAX)
+}
+
+/// The shortest timeout, in whole minutes, in which this many servers can restart and prove a release one after the
+/// other. A proof takes up to two test intervals. The download is not included.
+pub fn timeout_for_servers(servers: u32) -> Duration {
+    let mut timeout = Duration::from_secs(60);
+    while servers * (SERVER_RESTART_TIME + 2 * test_interval(timeout)) > timeout {
+        timeout += Duration::from_secs(60);
+    }
+    timeout
+}
 
 /// Something that delays the update, and becomes a problem if it lasts.
 #[derive(Clone, Debug)]
@@ -104,6 +126,8 @@ pub struct Updater {
     /// The earliest time for the next request about the turn.
     turn_at: Instant,
     contact: Contact,
+    /// The node ignores the maintenance window before this time. See [`CATCH_UP_TIME`].
+    catch_up_until: Instant,
     obstacle: Option<Obstacle>,
     /// The start of the process, or the last failure in this process.
     failed_at: Instant,
@@ -124,6 +148,7 @@ impl Updater {
             turn: if node.is_server { TurnState::Unknown } else { TurnState::NotHeld },
             target: Ok(Candidate::default()),
             contact: Contact { since: now, next_test: now, ..Contact::default() },
+            catch_up_until: if node.is_server || record.failure.is_some() { now } else { now + CATCH_UP_TIME },
             node,
             launch,
             record,
@@ -161,6 +186,9 @@ impl Updater {
             (self.is_staged, self.obstacle, self.staging) = (false, None, Retry::AT_ONCE);
             (self.store_error, self.storing, self.turn_at) = (None, Retry::AT_ONCE, now);
             self.expire_turn();
+            if self.assignment.is_some() {
+                self.catch_up_until = now;
+            }
         }
         if self.assignment.as_ref().is_none_or(|old| old.revision != assignment.revision) {
             self.contact.last = self.contact.last.map(|(at, last)| (at, HubContact { is_stable: false, ..last }));
@@ -203,10 +231,6 @@ impl Updater {
         self.record.trial.as_ref().map(Trial::timeout).or(assigned).unwrap_or_default()
     }
 
-    fn test_interval(&self) -> Duration {
-        (self.timeout() / 10).min(TEST_INTERVAL_MAX)
-    }
-
     /// Decides the next action.
     pub fn step(&mut self, now: Instant) -> Action {
         if !self.must_restart {
@@ -234,8 +258,30 @@ impl Updater {
         let needs_own_connection = |trial: &Trial| trial.needs_own_connection && !trial.is_proven;
         Action::Test {
             revision: self.assignment.as_ref().map_or(0, |assignment| assignment.revision),
-            opens_connection: self.node.is_server && self.record.trial.as_ref().is_none_or(needs_own_connection),
+            opens_connection: self.node.is_server
+                && self.record.trial.as_ref().map_or(!self.is_outside_window(), needs_own_connection),
         }
+    }
+
+    /// Whether the last test has found that the maintenance window forbids a restart.
+    fn is_outside_window(&self) -> bool {
+        self.contact.last.is_some_and(|(_, contact)| match contact.restarts {
+            RestartPermission::All => false,
+            RestartPermission::UndoOnly => self.record.trial.is_none(),
+            RestartPermission::Nobody => true,
+        })
+    }
+
+    /// Whether the node has staged the wanted releases, and waits for its maintenance window to restart.
+    pub fn waits_for_window(&self, now: Instant) -> bool {
+        self.is_staged && *self.wanted() != self.launch.selection && self.next_window_test(now).is_some()
+    }
+
+    /// When a node that waits for its maintenance window asks the hub again. A return to the confirmed releases never
+    /// waits.
+    fn next_window_test(&self, now: Instant) -> Option<Instant> {
+        let waits = self.is_outside_window() && now >= self.catch_up_until && *self.wanted() != self.record.confirmed;
+        self.contact.last.filter(|_| waits).map(|(tested_at, _)| tested_at + self.timeout() / 10)
     }
 
     /// Whether the tests have failed for the trial's timeout, times `factor`.
@@ -257,7 +303,7 @@ impl Updater {
             self.record.confirm_trial(&self.node.configured_keys);
             // The tests of a proven trial do not show whether this server can open its own connection.
             self.contact = Contact { since: now, next_test: now, ..Contact::default() };
-        } else if contact_time >= self.test_interval() {
+        } else if contact_time >= test_interval(self.timeout()) {
             self.record.trial.iter_mut().for_each(|trial| (trial.is_proven, trial.starts) = (true, 0));
         }
     }
@@ -311,6 +357,9 @@ impl Updater {
             // A download can take hours, in which the other servers need the turn.
             let ends_turn = self.has_spare_turn() && self.turn_at <= now;
             return Some(if ends_turn { Action::EndTurn } else { Action::Stage(Box::new(candidate.clone())) });
+        }
+        if let Some(at) = self.next_window_test(now) {
+            return Some(if now < at { self.rest(Some(at), now) } else { self.test_action() });
         }
         let has_contact = self.contact.last.is_some_and(|(at, _)| now < at + CONTACT_AGE_MAX);
         if has_contact || self.turn == TurnState::Held || *self.wanted() == self.record.confirmed {
@@ -388,6 +437,12 @@ impl Updater {
     /// Records the result of [`Action::Test`]. `None` means that the hub did not respond.
     pub fn record_test(&mut self, result: Option<HubContact>, now: Instant) {
         let trial = self.record.trial.as_ref();
+        // A waiting server opens no test connections, so it repeats the test that finds the window open.
+        let is_open = result.is_some_and(|contact| contact.restarts == RestartPermission::All);
+        if is_open && self.node.is_server && trial.is_none() && self.is_outside_window() {
+            self.contact = Contact { since: now, next_test: now, ..Contact::default() };
+            return;
+        }
         let needs_own_connection = trial.is_some_and(|trial| trial.needs_own_connection && !trial.is_proven);
         let result = result.filter(|contact| contact.has_own_connection || !needs_own_connection);
         if result.is_some() != self.contact.last.is_some() {
@@ -396,7 +451,7 @@ impl Updater {
         // A rollout can take days, so a node that only waits for its end asks rarely.
         let is_assigned = trial.is_some_and(|trial| trial.selection == *self.wanted());
         let is_waiting = trial.is_some_and(Trial::is_proven) && result.is_some_and(|it| !it.is_stable || !is_assigned);
-        self.contact.next_test = now + if is_waiting { self.timeout() / 2 } else { self.test_interval() };
+        self.contact.next_test = now + if is_waiting { self.timeout() / 2 } else { test_interval(self.timeout()) };
         self.contact.failures = if result.is_some() { 0 } else { self.contact.failures.saturating_add(1) };
         self.contact.last = result.map(|contact| (now, contact));
     }

@@ -128,7 +128,9 @@ impl Filler {
         let ((_, candidates), scope) = (self.candidates.as_ref()?, &rollout.stages[rollout.stage].scope);
         let others = candidates.eligible(scope, members, sites).map(|(_, site)| site);
         let others = others.filter(|site| !rollout.is_filled && site.report.is_some());
-        let all = members.names.iter().filter_map(|name| sites.get(*name)).chain(others);
+        let has_applied = |site: &SiteFacts| site.report.as_ref().is_some_and(|report| report.applied == rollout.to);
+        let members = members.names.iter().filter_map(|name| sites.get(*name));
+        let all = members.filter(|site| candidates.has_new_release || !has_applied(site)).chain(others);
         WindowWait::of(all.filter(|site| site.is_outside_window).map(|site| site.window_opens_ms))
     }
 

@@ -121,7 +121,11 @@ impl Gate {
             || matches!(watch.condition, Condition::Untestable(_))
             || watch.condition == Condition::Updating && self.fails_at(&watch).is_some_and(|at| at <= now);
         let judge = |report: Option<&Report>| match member.baseline.condition(self.revision, report, peers) {
-            Condition::Updating if facts.is_outside_window && report.is_some_and(|of| of.applied != self.revision) => {
+            // A site that has applied the revision waits only if its nodes must restart for a release.
+            Condition::Updating
+                if facts.is_outside_window
+                    && report.is_some_and(|of| of.applied != self.revision || peers.has_new_release) =>
+            {
                 Condition::Untested("it is outside its maintenance window".to_owned())
             }
             Condition::Updating if member.baseline.was_stuck && has_had_its_time && peers.can_test_instead() => {

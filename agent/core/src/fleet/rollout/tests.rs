@@ -473,16 +473,38 @@ fn rollout_stages_and_gate_options_are_validated() {
 
 #[test]
 fn a_site_of_version_0_7_is_no_evidence_for_a_release() {
-    let mut hub = SimulatedHub::new(4);
-    let name = crate::fleet::release::Part::Agent.key().to_owned();
-    let items = vec![Item { kind: ItemKind::Key, name, content: BlobRef::of(b"{}") }];
-    let documents = Revision::new(3, vec![Assignment { items, ..Assignment::default() }]).documents();
-    let put = |document| DocumentOp::Put { document: Box::new(document), cas: None };
-    assert!(hub.write(documents.into_iter().map(put).collect()));
+    let mut hub = hub_with_release();
     hub.start(3, "ring=0", PolicyText::default());
     hub.run_for_seconds(1000);
     assert_eq!((hub.site("s0").applied, hub.site("s2").applied), (3, 0));
     hub.site("s0").details.can_revert = true;
     hub.run_for_seconds(1000);
     assert_eq!(hub.site("s2").applied, 3);
+}
+
+#[test]
+fn the_timeout_does_not_run_while_nodes_wait_for_their_window_to_restart() {
+    let mut hub = hub_with_release();
+    hub.site("s0").never_converges = true;
+    hub.start(3, "ring=0", PolicyText::default());
+    hub.run_for_seconds(5);
+    hub.site("s0").is_outside_window = true;
+    hub.run_for_seconds(1000);
+    let rollout = hub.state.rollout_head().unwrap().rollout;
+    assert_eq!((rollout.phase, rollout.window_wait.map(|wait| wait.sites)), (Phase::Running, Some(1)));
+
+    hub.site("s0").is_outside_window = false;
+    hub.run_for_seconds(1000);
+    assert_eq!(hub.state.rollout_head().unwrap().rollout.phase, Phase::Undone);
+}
+
+/// A hub with four sites, whose revision 3 assigns a release to all of them.
+fn hub_with_release() -> SimulatedHub {
+    let mut hub = SimulatedHub::new(4);
+    let name = crate::fleet::release::Part::Agent.key().to_owned();
+    let items = vec![Item { kind: ItemKind::Key, name, content: BlobRef::of(b"{}") }];
+    let documents = Revision::new(3, vec![Assignment { items, ..Assignment::default() }]).documents();
+    let put = |document| DocumentOp::Put { document: Box::new(document), cas: None };
+    assert!(hub.write(documents.into_iter().map(put).collect()));
+    hub
 }

@@ -8,9 +8,25 @@ use crate::fleet::desired::RevisionId;
 use crate::fleet::registry::Site;
 use crate::fleet::rollout::{Phase, Rollout, Targets};
 use crate::state::State;
+use crate::state::tables::UnixMs;
 
 /// The maximum number of undone revisions that are remembered.
 const UNDONE_REVISIONS_MAX: usize = 32;
+
+/// How long after its admission a new site may restart for the release of its first revision.
+const NEW_SITE_RESTART_TIME_MS: u64 = 3_600_000;
+
+/// Which nodes of a site may restart for a release.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RestartPermission {
+    /// The site's window is open, or does not apply.
+    #[default]
+    All,
+    /// Only the nodes that run the release of an undone rollout.
+    UndoOnly,
+    /// The nodes must wait for the window.
+    Nobody,
+}
 
 /// The exemptions that are stored with a rollout.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,13 +70,32 @@ impl Rollout {
     /// Whether a site may change from the revision `running` to the revision `next` while its window is closed. A
     /// change within one revision comes from a relabeling, and waits even if the revision was an emergency.
     pub fn is_exempt_from_windows(&self, site: &Site, running: RevisionId, next: RevisionId) -> bool {
-        let Exemptions { is_emergency, follows_emergency, .. } = self.exemptions;
-        let is_urgent = is_emergency && next == self.to || follows_emergency && next == self.from;
+        let is_urgent = self.is_urgent(next);
         let is_undo = self.undone_revisions().any(|undone| undone == running);
         let is_relabeled_urgently = site.emergency_relabeling.is_some_and(|relabeling| {
             relabeling.revision == next && (running == next || relabeling.rollout == self.id)
         });
         is_relabeled_urgently || running != next && (is_urgent || is_undo || running == 0 && self.treats_as_new(site))
+    }
+
+    /// Which nodes of a site that has applied `revision` may restart for its releases while the window is closed.
+    pub fn restarts_outside_window(&self, site: &Site, revision: RevisionId, now_ms: UnixMs) -> RestartPermission {
+        let is_new = site.device.as_ref().is_some_and(|device| {
+            device.since_ms > self.started_ms && now_ms.saturating_sub(device.since_ms) < NEW_SITE_RESTART_TIME_MS
+        });
+        let is_relabeled_urgently = site.emergency_relabeling.is_some_and(|relabeling| relabeling.revision == revision);
+        if self.is_urgent(revision) || is_relabeled_urgently || is_new {
+            RestartPermission::All
+        } else if self.phase == Phase::Undone && revision == self.from {
+            RestartPermission::UndoOnly
+        } else {
+            RestartPermission::Nobody
+        }
+    }
+
+    fn is_urgent(&self, revision: RevisionId) -> bool {
+        let Exemptions { is_emergency, follows_emergency, .. } = self.exemptions;
+        is_emergency && revision == self.to || follows_emergency && revision == self.from
     }
 
     /// The revisions whose rollouts were undone, as far as they are remembered.

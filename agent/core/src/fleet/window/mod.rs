@@ -20,5 +20,5 @@ mod schedule;
 mod tests;
 
 pub use calendar::{Calendar, WindowState, WindowStatus, WindowWait};
-pub use exemptions::{EmergencyRelabeling, Exemptions};
+pub use exemptions::{EmergencyRelabeling, Exemptions, RestartPermission};
 pub use record::{Window, WindowError, delete, index, list, topic, write};

@@ -196,6 +196,9 @@ fn validate_and_print_plan(
     Report::new(hub, &old, directory, &sites).print(run, &plan)?;
     encoding_warnings(hub, directory, &plan)?.iter().for_each(|warning| warn(run, warning));
     warn_about_rejections(run);
+    if let Some(warning) = releases::short_timeout_warning(&plan, run.flags.last("timeout").unwrap_or_default()) {
+        warn(run, warning);
+    }
     if plan.removes_everything && !run.flags.bool("allow-empty") {
         return Err(Failure::new("This plan removes every item from all sites. To accept it, pass -allow-empty."));
     }

@@ -4,14 +4,17 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::time::Duration;
 
 use agent_cli::command::{Failure, Invocation};
+use agent_compat::duration::parse_ms;
 use agent_compat::go::io_error;
 use agent_core::fleet::blob::BlobRef;
 use agent_core::fleet::desired::Assignment;
 use agent_core::fleet::desired::check::Sites;
+use agent_core::fleet::desired::plan::Plan;
 use agent_core::fleet::release::transfer::{CHUNK_BYTES, part_of_item};
-use agent_core::fleet::release::{Manifest, Part, ReleaseFile, SignedRelease};
+use agent_core::fleet::release::{Manifest, Part, ReleaseFile, SignedRelease, timeout_for_servers};
 
 use super::directory::Directory;
 use super::hub::HubClient;
@@ -76,6 +79,20 @@ pub fn old_sites_warning(hub: &HubClient, directory: &Directory, sites: &Sites) 
     }))
 }
 
+/// Returns a warning if a plan delivers a release, and `timeout` is too short for a site with several servers. The hub
+/// does not know how many servers a site has.
+pub fn short_timeout_warning(plan: &Plan, timeout: &str) -> Option<String> {
+    let mut delivered = plan.changes.iter().filter(|(change, sites)| change.new.is_some() && sites.count > 0);
+    delivered.find(|(change, _)| part_of_item(change.kind, &change.name).is_some())?;
+    let limit = Duration::from_millis(parse_ms(timeout).ok()?);
+    let servers = [3, 5].into_iter().find(|servers| limit < timeout_for_servers(*servers))?;
+    Some(format!(
+        "-timeout={timeout} may be too short for a site with {servers} servers, which restart for a release one after \
+         the other: allow {}m, plus the time for the download",
+        timeout_for_servers(servers).as_secs() / 60
+    ))
+}
+
 /// Uploads the release files that the hub's servers lack.
 pub fn upload_files(run: &mut Invocation, hub: &HubClient, directory: &Directory) -> Result<(), Failure> {
     let mut missing = Vec::new();
@@ -108,6 +125,8 @@ fn upload_file(hub: &HubClient, blob: &BlobRef, path: &Path, mut offset: u64) ->
 pub(super) mod tests {
     use std::collections::BTreeMap;
 
+    use agent_core::fleet::desired::ItemKind;
+    use agent_core::fleet::desired::plan::{AffectedSites, Change};
     use agent_core::fleet::release::{Build, Encoding, Package};
 
     use super::*;
@@ -126,6 +145,21 @@ pub(super) mod tests {
             config: Some(file(vec![package(b"fragment", Encoding::Lzma2, None)])),
             ..Manifest::default()
         }
+    }
+
+    #[test]
+    fn a_timeout_that_is_too_short_for_a_release_gets_a_warning() {
+        let warning = |name: &str, timeout: &str| {
+            let change = Change { kind: ItemKind::Key, name: name.into(), old: None, new: Some(BlobRef::of(b"new")) };
+            let changes = [(change, AffectedSites { count: 1, example: "shop".into() })].into();
+            short_timeout_warning(&Plan { changes, ..Plan::default() }, timeout).unwrap_or_default()
+        };
+        let release = Part::Agent.key();
+        for (timeout, servers, needed) in [("1m", "3 servers", "allow 2m"), ("2m", "5 servers", "allow 7m")] {
+            let text = warning(release, timeout);
+            assert!(text.contains(servers) && text.contains(needed), "{text}");
+        }
+        assert_eq!([warning(release, "7m"), warning(release, ""), warning("app/price", "1m")], ["", "", ""]);
     }
 
     #[test]

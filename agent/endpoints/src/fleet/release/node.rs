@@ -71,8 +71,9 @@ pub async fn contact_hub(api: &Arc<Api>, revision: RevisionId, opens_connection:
     if response.status != StatusCode::OK {
         return None;
     }
-    let Stability { is_stable } = serde_json::from_slice::<Option<Stability>>(response.body_bytes()).ok()??;
-    Some(HubContact { is_stable, has_own_connection: false })
+    let Stability { is_stable, restarts } =
+        serde_json::from_slice::<Option<Stability>>(response.body_bytes()).ok()??;
+    Some(HubContact { is_stable, has_own_connection: false, restarts })
 }
 
 /// Downloads a file of an assigned release, and returns the path of the complete, verified file. The download resumes

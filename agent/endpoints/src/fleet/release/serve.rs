@@ -33,5 +33,6 @@ pub(super) async fn test_hub(api: &ServerApi, request: &Request) -> Result<Respo
     let revision = request.parameter("revision").unwrap_or("0").parse::<u64>();
     let revision = revision.map_err(|_| ApiError::bad_request("the ?revision= parameter must be a number"))?;
     let contact = api.fleet.contact_hub(revision, false).await;
-    Ok(Response::json(request, api.limits.pretty, &contact.map(|contact| Stability { is_stable: contact.is_stable })))
+    let stability = contact.map(|contact| Stability { is_stable: contact.is_stable, restarts: contact.restarts });
+    Ok(Response::json(request, api.limits.pretty, &stability))
 }

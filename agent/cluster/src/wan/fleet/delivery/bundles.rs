@@ -10,7 +10,7 @@ use agent_core::fleet::Labels;
 use agent_core::fleet::blob::{BlobRef, CHUNK_BYTES};
 use agent_core::fleet::delivery::{BundleVersion, ChunkId, Update};
 use agent_core::fleet::desired::placeholder::SiteValues;
-use agent_core::fleet::desired::{Bundle, ExpandedContents, ExpansionError, Revision, RevisionId};
+use agent_core::fleet::desired::{Bundle, Comparison, ExpandedContents, ExpansionError, Revision, RevisionId};
 use agent_core::fleet::registry::Site;
 use agent_core::fleet::report::SiteState;
 use agent_core::fleet::rollout::Targets;
@@ -166,6 +166,12 @@ impl BundleCache {
         decoded.expansion_error(name, &site).is_none().then_some(BundleSource { decoded, site })
     }
 
+    /// Returns a revision from the cache, or else decodes it on this thread.
+    fn decoded_revision(&self, state: &State, id: RevisionId) -> Option<Arc<DecodedRevision>> {
+        let index = revision_index(state, id);
+        self.cached_revision(id, index).or_else(|| Some(self.cache_revision(index, state.revision(id)?)))
+    }
+
     fn cached_revision(&self, id: RevisionId, index: Index) -> Option<Arc<DecodedRevision>> {
         let mut revisions = self.revisions.lock();
         let position = revisions.iter().position(|cached| (cached.revision.id, cached.index) == (id, index))?;
@@ -206,12 +212,32 @@ impl Fleet {
         Some(source.bundle(name).position.items)
     }
 
+    /// Removes the sites that run the revision `from` with their current labels, and whose items the revision `to` does not change.
+    pub(in crate::wan::fleet) fn without_unaffected_sites(
+        &self,
+        mut sites: Vec<SiteState>,
+        from: RevisionId,
+        to: RevisionId,
+    ) -> Vec<SiteState> {
+        let state = self.deps.store.snapshot();
+        let [Some(old), Some(new)] = [from, to].map(|id| self.delivery.bundles.decoded_revision(&state, id)) else {
+            return sites;
+        };
+        let mut comparison = Comparison::new(&old.revision, &new.revision);
+        sites.retain(|site| {
+            let labels = &site.record.labels;
+            let runs_from = site.report.as_ref().is_some_and(|stored| {
+                stored.report.applied == from && stored.labels.as_deref().is_none_or(|applied| applied == labels)
+            });
+            !runs_from || site.has_outdated_items || comparison.affects(&site.name, labels)
+        });
+        sites
+    }
+
     /// Adds the reason to a site's report if the hub withholds the site's desired revision.
     pub(in crate::wan::fleet) fn with_withheld_revision(&self, state: &State, mut site: SiteState) -> SiteState {
         let Some(id) = site.desired else { return site };
-        let (cache, index) = (&self.delivery.bundles, revision_index(state, id));
-        let decoded =
-            cache.cached_revision(id, index).or_else(|| Some(cache.cache_revision(index, state.revision(id)?)));
+        let decoded = self.delivery.bundles.decoded_revision(state, id);
         if let Some(error) = decoded.and_then(|decoded| decoded.expansion_error(&site.name, &site.record)) {
             site.report = site.report.map(|stored| stored.with_withheld_revision(id, &error));
         }

@@ -51,15 +51,16 @@ impl Fleet {
         // The response to a ping is encoded as zero bytes, so the whole message is the trailer.
         let reply = read_up_to(&mut stream, REPLY_BYTES_MAX).await?;
         let stability: Option<Stability> = trailer::decode(&reply).map_err(io::Error::other)?;
-        Ok(HubContact { is_stable: stability.is_some_and(|it| it.is_stable), has_own_connection: route.is_local })
+        let Stability { is_stable, restarts } = stability.unwrap_or_default();
+        Ok(HubContact { is_stable, has_own_connection: route.is_local, restarts })
     }
 
     /// At a hub: answers a site's test. A server that cannot confirm its state reports that the revision is not stable.
-    pub(in crate::wan::fleet) async fn revision_stability(&self, revision: RevisionId) -> Stability {
+    pub(in crate::wan::fleet) async fn revision_stability(&self, site: &str, revision: RevisionId) -> Stability {
         let is_final = || self.deps.store.read(|state| state.is_revision_final(revision));
         let is_stable = is_final()
             && matches!(timeout(BARRIER_TIMEOUT, self.deps.consensus.barrier(ReadMode::Quorum)).await, Ok(Ok(())))
             && is_final();
-        Stability { is_stable }
+        Stability { is_stable, restarts: self.restart_permission(site, revision) }
     }
 }
