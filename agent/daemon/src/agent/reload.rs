@@ -10,7 +10,8 @@ use agent_endpoints::ReloadableSettings;
 use agent_local::sync::LocalError;
 use agent_runtime::crash_log;
 
-use super::{Agent, assign_registration_token, settings};
+use super::start::assign_registration_token;
+use super::{Agent, settings};
 use crate::config::Reloadable;
 
 /// Why a reload failed.

@@ -11,7 +11,7 @@ use agent_local::sync::LocalHandle;
 use agent_runtime::env::{BoxFuture, Listener, hostname};
 use agent_runtime::telemetry::collector::Collector;
 use tokio::sync::watch;
-use tokio::task::JoinSet;
+use tokio::task::{JoinHandle, JoinSet};
 
 use super::{Settings, announce, gateways, shortages, sidecars, stored_origins};
 use crate::config::checked::Containers;
@@ -160,5 +160,24 @@ async fn enforce_memory_limit(
         biased;
         () = stopped => {}
         () = memory::enforce_memory_limit(limit_bytes, &api, forget_dns) => {}
+    }
+}
+
+/// A task that is aborted on drop, like the tasks of a [`JoinSet`].
+pub(super) struct AbortOnDropTask(pub JoinHandle<()>);
+
+impl AbortOnDropTask {
+    pub async fn wait_for_exit(mut self) {
+        if let Err(error) = (&mut self.0).await
+            && error.is_panic()
+        {
+            tracing::error!("the task for local services and checks panicked: {error}");
+        }
+    }
+}
+
+impl Drop for AbortOnDropTask {
+    fn drop(&mut self) {
+        self.0.abort();
     }
 }

@@ -5,6 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 
 use agent_core::local::Definitions;
 use agent_local::checks::SystemProber;
+use agent_runtime::env::Env;
 
 use super::*;
 use crate::agent::disks::SystemDisks;

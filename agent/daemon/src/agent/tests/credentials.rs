@@ -11,6 +11,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use hyper::Method;
 use serde_json::{Value, json};
+use tokio::task::spawn_blocking;
 
 use super::secured::{SecuredServer, WanCaller, built_in_ca_tls, tls_with_certificate};
 use super::*;

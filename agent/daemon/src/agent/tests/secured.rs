@@ -1,12 +1,14 @@
 //! A server that verifies every connection, and callers that speak its wire protocols.
 
+use std::io;
+
 use agent_cluster::rpc::frame::ReplyHead;
 use agent_cluster::wan::exchange::{Envelope, Handshake, WanInvitation, WanRequest, read, split_message, write};
 use agent_core::wan::{Exchange, Server};
 use agent_http::message::Request;
 use agent_http::message::authorize::Authorizer;
-use agent_tls::AgentTlsSettings;
 use agent_tls::test_files::Files;
+use agent_tls::{AgentTls, AgentTlsSettings};
 use bytes::Bytes;
 use hyper::{HeaderMap, Method};
 use quinn::crypto::rustls::QuicClientConfig;

@@ -1,0 +1,291 @@
+//! The main loop of a running agent: signals, reloads, and the events that end or restart it.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use agent_cluster::ca::reenrollment::Reenrollment;
+use agent_cluster::gossip::{GossipHandle, RetryJoin, retry_join};
+use agent_compat::goflag::ParsedFlags;
+use agent_runtime::control::ControlRequest;
+use agent_runtime::crash_log;
+use agent_runtime::notify::{ServiceManager, State};
+use rustix::process::Signal;
+use tokio::sync::Notify;
+use tokio::time::Interval;
+
+use super::changed_files::ConfigFileWatcher;
+use super::signals::{Signals, watchdog_tick};
+use super::{Agent, address};
+use crate::config::{self, Config, LoadedConfig, Reloadable};
+use crate::release::handover::Handover;
+
+/// How long a leaving server waits to be removed from the Raft configuration.
+const RAFT_REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// An event in the agent's main loop.
+enum Event {
+    Hangup,
+    Interrupt,
+    Terminate,
+    Control(ControlRequest),
+    /// A configuration file changed and must be reloaded.
+    FilesChanged,
+    /// A watchdog notification to the service manager is due.
+    Beat,
+    RaftStopped(String),
+    JoinFailed(retry_join::RetriesExhausted),
+    /// The host has gained its first routable address, or a replacement for the advertised address that it lost.
+    OtherAddress(IpAddr),
+    /// The agent has stored a certificate from the CA of its new servers.
+    OtherCa,
+    /// The updater has stored other releases to run.
+    OtherRelease,
+}
+
+impl Event {
+    fn of_signal(signal: Signal) -> Event {
+        match signal {
+            Signal::INT => Event::Interrupt,
+            Signal::TERM => Event::Terminate,
+            _ => Event::Hangup,
+        }
+    }
+}
+
+/// How an agent ended.
+pub(super) enum ExitReason {
+    /// The agent left the cluster gracefully.
+    Left,
+    /// The agent stopped without leaving, and is expected to return.
+    Stopped,
+    /// The agent could not start or continue.
+    Failed,
+    /// The agent restarts immediately, because its advertise address, its cluster or its release has changed.
+    Again,
+}
+
+impl ExitReason {
+    /// What the service manager is told before the shutdown.
+    fn notification(&self) -> State {
+        match self {
+            // A service manager kills a process that keeps running after reporting a stop.
+            ExitReason::Again => State::Reloading,
+            // After a stop, the supervisor would exit as well instead of replacing the release.
+            ExitReason::Failed if Handover::current().is_some() => State::Reloading,
+            ExitReason::Left | ExitReason::Stopped | ExitReason::Failed => State::Stopping,
+        }
+    }
+}
+
+/// The state of the main loop.
+pub(super) struct MainLoop {
+    given: ParsedFlags,
+    config: Config,
+    files: ConfigFileWatcher,
+    manager: ServiceManager,
+    beats: Option<Interval>,
+    signals: Signals,
+}
+
+impl MainLoop {
+    pub fn new(given: ParsedFlags, config: Config, manager: ServiceManager, signals: Signals) -> MainLoop {
+        let (beats, files) = (manager.watchdog_interval(), ConfigFileWatcher::of(&given, &config));
+        MainLoop { given, config, files, manager, beats, signals }
+    }
+
+    /// Handles events until the agent must exit or restart, and then shuts the agent down. The updater signals `restart`.
+    pub async fn run(
+        &mut self,
+        mut agent: Agent,
+        retry_join: RetryJoin,
+        reenrollment: Option<Reenrollment>,
+        restart: &Notify,
+    ) -> ExitReason {
+        let (arguments, network) = (self.given.clone(), self.config.network.clone());
+        let mut joining =
+            std::pin::pin!(retry_join_until_failure(agent.gossip().clone(), retry_join, network.is_fallback));
+        let mut other_address = std::pin::pin!(address::wait_for_new_address(&arguments, &network));
+        let mut other_ca = agent.wait_for_new_ca(reenrollment);
+        let mut broken = agent.raft_failure();
+        let end = loop {
+            let event = tokio::select! {
+                biased;
+                reason = &mut broken => Event::RaftStopped(reason),
+                signal = self.signals.next() => Event::of_signal(signal),
+                reason = &mut joining => Event::JoinFailed(reason),
+                Some(control) = agent.control.recv() => Event::Control(control),
+                () = watchdog_tick(&mut self.beats) => Event::Beat,
+                () = self.files.next() => Event::FilesChanged,
+                address = &mut other_address => Event::OtherAddress(address),
+                () = &mut other_ca => Event::OtherCa,
+                () = restart.notified() => Event::OtherRelease,
+            };
+            if let Some(end) = self.handle(&mut agent, event).await {
+                break end;
+            }
+        };
+        drop((broken, other_ca));
+        self.manager.notify_state(end.notification());
+        agent.shutdown().await;
+        end
+    }
+
+    /// Handles an event. Returns `Some` if the agent must exit or restart.
+    async fn handle(&mut self, agent: &mut Agent, event: Event) -> Option<ExitReason> {
+        match event {
+            Event::Hangup | Event::FilesChanged => {
+                match event {
+                    Event::FilesChanged => tracing::info!("configuration files have changed"),
+                    _ => tracing::info!(signal = "hangup", "Caught"),
+                }
+                if let Err(error) = self.reload(agent).await {
+                    tracing::error!(error = %error, "Reload failed; fix the error and reload again");
+                }
+                None
+            }
+            Event::Control(ControlRequest::Reload { reply }) => {
+                // The requester may have disconnected. The reload takes effect regardless.
+                let _ = reply.send(self.reload(agent).await);
+                None
+            }
+            Event::Control(ControlRequest::Leave { reply }) => {
+                self.leave(agent).await;
+                // The requester may have disconnected. The agent leaves regardless.
+                let _ = reply.send(Ok(()));
+                Some(ExitReason::Left)
+            }
+            Event::Beat => {
+                self.manager.notify_state(State::Beat);
+                None
+            }
+            Event::Interrupt => Some(self.stop(agent, "interrupt", !self.config.leave.skip_on_interrupt).await),
+            Event::Terminate => Some(self.stop(agent, "terminated", self.config.leave.on_terminate).await),
+            Event::JoinFailed(reason) => {
+                tracing::error!(error = %reason, "Retry join failed");
+                crash_log::set_failure(format!("the agent could not join its cluster: {reason}"));
+                Some(ExitReason::Failed)
+            }
+            Event::OtherAddress(address) => {
+                tracing::info!(%address, "this host now has a routable address: restarting the agent to advertise it");
+                Some(ExitReason::Again)
+            }
+            Event::OtherCa => {
+                tracing::info!("the servers have a new CA: restarting the agent with its new certificate");
+                Some(ExitReason::Again)
+            }
+            Event::OtherRelease => Some(ExitReason::Again),
+            Event::RaftStopped(reason) => {
+                tracing::error!(error = %reason, "Raft has stopped because of an error; shutting down the agent");
+                crash_log::set_failure(format!("Raft stopped because of an error: {reason}"));
+                Some(ExitReason::Failed)
+            }
+        }
+    }
+
+    /// Rereads the configuration and applies the reloadable settings. Nothing changes if the files are invalid.
+    async fn reload(&mut self, agent: &mut Agent) -> Result<(), String> {
+        tracing::info!("Reloading configuration...");
+        self.manager.notify_state(State::Reloading);
+        let result = self.load_and_apply_config(agent).await;
+        self.manager.notify_state(State::Ready);
+        result
+    }
+
+    async fn load_and_apply_config(&mut self, agent: &mut Agent) -> Result<(), String> {
+        let given = self.given.clone();
+        let loaded = tokio::task::spawn_blocking(move || config::load(&given)).await;
+        let LoadedConfig { config, warnings, ignored, definitions, watches, templates, invalid_sidecars } = loaded
+            .map_err(|error| format!("could not read the configuration: {error}"))?
+            .map_err(|error| error.with_hints())?;
+        super::sidecars::reject_invalid_registered_sidecars(&agent.local().view(), &invalid_sidecars)?;
+        let (old, new) = (Reloadable::of(&self.config), Reloadable::of(&config));
+        let diff = config::reloadable_diff(&self.config, &config);
+        let summary = diff.config.summary(&ignored, &diff.ignored);
+        agent.reload(&old, new, definitions, summary).await.map_err(|error| error.to_string())?;
+        for warning in warnings {
+            tracing::warn!("{warning}");
+        }
+        for key in &diff.ignored {
+            tracing::warn!("changes to {key} take effect only after a restart");
+        }
+        agent.replace_watches(watches);
+        agent.replace_templates(templates).await;
+        self.config = diff.config;
+        self.files = ConfigFileWatcher::of(&self.given, &self.config);
+        tracing::info!("Configuration reload complete");
+        Ok(())
+    }
+
+    async fn stop(&mut self, agent: &Agent, signal: &str, graceful: bool) -> ExitReason {
+        tracing::info!(signal = %signal, "Caught");
+        match graceful {
+            true => {
+                tracing::info!("Gracefully shutting down agent...");
+                self.leave(agent).await;
+                ExitReason::Left
+            }
+            false => {
+                tracing::info!("Graceful shutdown disabled. Exiting");
+                ExitReason::Stopped
+            }
+        }
+    }
+
+    async fn leave(&mut self, agent: &Agent) {
+        agent.freeze_templates();
+        leave_cluster(agent).await;
+        let drain_time = self.config.leave.drain_time;
+        if agent.server().is_some() && !drain_time.is_zero() {
+            tracing::info!(?drain_time, "Waiting to drain RPC traffic");
+            self.drain(drain_time).await;
+        }
+    }
+
+    /// Keeps serving the agents that have not yet learned that this server is leaving. A signal ends the wait early.
+    async fn drain(&mut self, time: Duration) {
+        let mut over = std::pin::pin!(tokio::time::sleep(time));
+        loop {
+            tokio::select! {
+                biased;
+                () = &mut over => return,
+                _ = self.signals.next() => return,
+                () = watchdog_tick(&mut self.beats) => self.manager.notify_state(State::Beat),
+            }
+        }
+    }
+}
+
+/// Leaves the gossip pools and, on a server, the Raft configuration.
+async fn leave_cluster(agent: &Agent) {
+    let server = agent.server();
+    tracing::info!("{} starting leave", if server.is_some() { "server" } else { "client" });
+    if let Err(error) = agent.gossip().leave().await {
+        tracing::warn!(%error, "could not notify the other members that this agent is leaving");
+    }
+    let Some(server) = server else { return };
+    server.wan.leave().await;
+    // Remove this server from the Raft voters, so that it no longer counts toward the quorum. The other servers must
+    // agree to the removal before the timeout.
+    match tokio::time::timeout(RAFT_REMOVAL_TIMEOUT, server.consensus.remove_self_from_cluster()).await {
+        Ok(Ok(())) => {}
+        Ok(Err(error)) => tracing::warn!(%error, "could not remove this server from the Raft configuration"),
+        Err(_) => {
+            tracing::warn!(
+                "this server timed out removing itself from the Raft configuration; the other servers will remove it \
+                 later"
+            )
+        }
+    }
+}
+
+/// Retries joining the cluster. Resolves only on permanent failure, and never while the host has no network.
+async fn retry_join_until_failure(
+    pool: GossipHandle,
+    wanted: RetryJoin,
+    has_no_network: bool,
+) -> retry_join::RetriesExhausted {
+    match retry_join::maintain_membership(pool, wanted, crate::auto_join::discover).await {
+        Err(reason) if !has_no_network => reason,
+        Ok(()) | Err(_) => std::future::pending().await,
+    }
+}
