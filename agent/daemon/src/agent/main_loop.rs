@@ -93,7 +93,7 @@ impl MainLoop {
         MainLoop { given, config, files, manager, beats, signals }
     }
 
-    /// Handles events until the agent must exit or restart, and then shuts the agent down. The updater signals `restart`.
+    /// Handles events until the agent must exit or restart, and then shuts it down. The updater signals `restart`.
     pub async fn run(
         &mut self,
         mut agent: Agent,

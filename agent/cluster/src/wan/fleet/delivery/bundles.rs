@@ -212,7 +212,7 @@ impl Fleet {
         Some(source.bundle(name).position.items)
     }
 
-    /// Removes the sites that run the revision `from` with their current labels, and whose items the revision `to` does not change.
+    /// Removes the sites that run the revision `from` with their current labels, and whose items `to` leaves unchanged.
     pub(in crate::wan::fleet) fn without_unaffected_sites(
         &self,
         mut sites: Vec<SiteState>,
