@@ -53,12 +53,19 @@ const DATAGRAM_BUFFER_BYTES: usize = 1 << 10;
 /// the close.
 const SITE_INITIAL_RTT: Duration = Duration::from_millis(1_100);
 
+/// The limit on a random addition to [`SITE_INITIAL_RTT`]. Without it, the sites that a busy hub has postponed would
+/// all retransmit at the same moment, and be postponed again. Two retransmissions still fit into one attempt.
+const SITE_INITIAL_RTT_JITTER_MS: u64 = 400;
+
 /// Everything needed to open or accept a connection with one certificate.
 pub(crate) struct Config {
     pub env: Env,
     pub allowed: AllowList,
     pub path_mtu: Option<u16>,
     pub server: ServerConfig,
+    /// Like `server`, but sends one packet per system call. quinn otherwise keeps a buffer for ten packets in each
+    /// connection.
+    pub compact_server: Arc<ServerConfig>,
     pub pool_client: ClientConfig,
     site_client: ClientConfig,
     pub tunnel_acceptor: TlsAcceptor,
@@ -71,11 +78,18 @@ impl Config {
             Arc::new(QuicServerConfig::try_from(tls.inbound_server_config()?)?),
             generate_retry_token_key(env),
         );
+        let inbound_transport = |batches_packets| {
+            let mut transport = build_transport_config(path_mtu, idle_timeout(*KEEP_ALIVE_RANGE.end()));
+            transport.enable_segmentation_offload(batches_packets);
+            Arc::new(transport)
+        };
         server
-            .transport_config(Arc::new(build_transport_config(path_mtu, idle_timeout(*KEEP_ALIVE_RANGE.end()))))
+            .transport_config(inbound_transport(true))
             .max_incoming(PENDING_CONNECTIONS_MAX)
             .incoming_buffer_size(PENDING_BYTES_MAX)
             .time_source(Arc::new(SteadyClock(env.clone())));
+        let mut compact_server = server.clone();
+        compact_server.transport_config(inbound_transport(false));
         let mut pool = build_transport_config(path_mtu, POOL_IDLE_TIMEOUT);
         pool.keep_alive_interval(Some(POOL_KEEP_ALIVE)).max_concurrent_bidi_streams(POOL_INITIAL_STREAM_LIMIT.into());
         let mut pool_client = build_quic_client_config(env, QuicClientConfig::try_from(tls.client_config_for_pool()?)?);
@@ -85,6 +99,7 @@ impl Config {
             allowed,
             path_mtu,
             server,
+            compact_server: Arc::new(compact_server),
             pool_client,
             site_client: build_quic_client_config(env, QuicClientConfig::try_from(tls.client_config_for_hub()?)?),
             tunnel_acceptor: Arc::new(tls.tunnel_server_config()?).into(),
@@ -113,7 +128,8 @@ impl Config {
     }
 
     fn site_client_config(&self, mut transport: TransportConfig, interval: Duration) -> ClientConfig {
-        transport.keep_alive_interval(Some(interval)).initial_rtt(SITE_INITIAL_RTT);
+        let jitter = Duration::from_millis(self.env.random.u64() % SITE_INITIAL_RTT_JITTER_MS);
+        transport.keep_alive_interval(Some(interval)).initial_rtt(SITE_INITIAL_RTT + jitter);
         let mut client = self.site_client.clone();
         client.transport_config(Arc::new(transport));
         client

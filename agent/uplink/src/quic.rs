@@ -27,6 +27,10 @@ use crate::{ConnectError, EndpointError, tunnel};
 /// The timeout of an incoming handshake. Without it, a stalled handshake would last for the idle timeout of 15 minutes.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// The number of open connections beyond which new ones use [`Config::compact_server`]. That saves 11 KiB for each
+/// site of a large hub, and costs some CPU time in fast transfers.
+const BATCHING_CONNECTIONS_MAX: usize = 256;
+
 /// Accepts and opens WAN connections.
 pub struct QuicEndpoint {
     endpoint: Endpoint,
@@ -142,7 +146,8 @@ impl QuicEndpoint {
             false => tokio::select! { biased; next = udp => next?, next = tcp => next? },
         };
         self.is_tcp_first.store(matches!(attempt, TransportAttempt::Udp(_)), Ordering::Relaxed);
-        Some(IncomingConnection { attempt, address, config: Arc::clone(&self.config) })
+        let is_compact = self.endpoint.open_connections() >= BATCHING_CONNECTIONS_MAX;
+        Some(IncomingConnection { attempt, address, config: Arc::clone(&self.config), is_compact })
     }
 
     async fn next_udp(&self) -> Option<(TransportAttempt, SocketAddr)> {
@@ -171,6 +176,7 @@ pub struct IncomingConnection {
     attempt: TransportAttempt,
     address: SocketAddr,
     config: Arc<Config>,
+    is_compact: bool,
 }
 
 impl IncomingConnection {
@@ -191,11 +197,15 @@ impl IncomingConnection {
     /// # Errors
     /// The handshake fails or times out.
     pub async fn accept(self) -> Result<Uplink, ConnectError> {
-        let IncomingConnection { attempt, address, config } = self;
+        let IncomingConnection { attempt, address, config, is_compact } = self;
         let handshake = async {
             match attempt {
                 TransportAttempt::Udp(incoming) => {
-                    let connection = incoming.accept()?.await?;
+                    let connecting = match is_compact {
+                        true => incoming.accept_with(Arc::clone(&config.compact_server))?,
+                        false => incoming.accept()?,
+                    };
+                    let connection = connecting.await?;
                     Ok(Uplink::new(connection, NetworkPath::Udp(config.allowed.clone())))
                 }
                 TransportAttempt::Tcp(stream) => tunnel::accept(&config, stream, address).await,

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use crate::Instant;
 
-const HANDSHAKES_PER_SECOND_MAX: u32 = 200;
+/// At this rate, 20,000 sites need 40 seconds to reconnect.
+const HANDSHAKES_PER_SECOND_MAX: u32 = 500;
 
 /// The handshake limit per second for one IP address. One address cannot use up the total rate, but thousands of sites
 /// behind one NAT still connect within minutes.
@@ -47,6 +48,7 @@ mod tests {
             let now = Instant::from_start(Duration::from_secs(second));
             (0..1_000).filter(|_| limit.admit(now, IpAddr::from([192, 0, 2, host]))).count()
         };
-        assert_eq!([(0, 1), (0, 2), (0, 3), (0, 4), (0, 5), (1, 5)].map(&mut flood), [50, 50, 50, 50, 0, 50]);
+        assert!((1..=10).all(|host| flood((0, host)) == 50));
+        assert_eq!([(0, 11), (1, 11)].map(&mut flood), [0, 50]);
     }
 }

@@ -183,6 +183,7 @@ impl Connection {
         Some([self.buffers.reserve(bytes)?, self.fleet.buffers.reserve(bytes)?])
     }
 
+    /// Every kind of request is boxed, so that the long-lived streams of an idle site hold only their own state.
     async fn serve_stream(self: Arc<Self>, mut stream: Box<dyn Stream>, class: TrafficClass) -> Result<(), ServeError> {
         let bytes_max =
             if matches!(self.remote, RemoteEnd::Site(_)) { quota::REQUEST_BYTES_MAX } else { PAYLOAD_BYTES_MAX };
@@ -191,7 +192,7 @@ impl Connection {
             return Err(ServeError::Malformed(format!("the request is too large ({length} bytes)")));
         }
         let Some(reserved) = self.reserve_buffer_bytes(length) else {
-            return Ok(self.respond(stream, overloaded_response()).await?);
+            return Ok(Box::pin(self.respond(stream, overloaded_response())).await?);
         };
         let message = with_transfer_timeout(length, read_exactly(&mut stream, length)).await?;
         let request = match split_message(&message).map_err(|error| ServeError::Malformed(error.to_string()))? {
@@ -213,7 +214,7 @@ impl Connection {
         };
         match request {
             (SiteRequest::Ping, trailer) => Box::pin(self.serve_ping(&trailer, stream)).await?,
-            (SiteRequest::Call(call), body) => self.serve_call(&call, &body, stream).await?,
+            (SiteRequest::Call(call), body) => Box::pin(self.serve_call(&call, &body, stream)).await?,
             (SiteRequest::Reports, body) if body.is_empty() => Box::pin(self.serve_reports(stream)).await?,
             (SiteRequest::Reports, _) => return Err(ServeError::Malformed("a report stream has no payload".into())),
             (SiteRequest::Follow(from), _) => {
@@ -222,7 +223,7 @@ impl Connection {
                 let (RemoteEnd::Site(name), Ok(_only)) = (&self.remote, self.following.try_acquire()) else {
                     return Ok(());
                 };
-                self.fleet.send_updates(name, from, stream).await?;
+                Box::pin(self.fleet.send_updates(name, from, stream)).await?;
             }
             (SiteRequest::Fetch(chunks), _) => Box::pin(self.serve_chunks(&chunks, stream)).await?,
             (SiteRequest::Forward(request), _) => match &self.remote {
