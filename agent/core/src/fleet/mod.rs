@@ -9,6 +9,7 @@
 pub mod access;
 pub mod admission;
 pub mod applied;
+pub mod batches;
 pub mod blob;
 pub mod clients;
 pub mod delivery;

@@ -56,8 +56,8 @@ pub(super) struct Route {
     pub tunnels: Arc<TunnelQuota>,
 }
 
-/// The changes that have yet to be sent to another server of this datacenter. Each entry names a site or hub whose
-/// connection or report has changed on this server.
+/// The changes that have yet to be sent to another server of this datacenter, or handled by a local task. Each entry
+/// names a site or hub whose connection or report has changed.
 #[derive(Default)]
 pub(super) struct Subscription {
     names: Mutex<BTreeSet<ServerName>>,
@@ -69,6 +69,11 @@ impl Subscription {
     pub fn add(&self, name: &ServerName) {
         self.names.lock().insert(Arc::clone(name));
         self.wake.notify_one();
+    }
+
+    /// Removes and returns all changed names.
+    pub fn take(&self) -> BTreeSet<ServerName> {
+        std::mem::take(&mut *self.names.lock())
     }
 
     /// Waits for a changed name.
@@ -104,6 +109,8 @@ pub(super) struct Connections {
     env: Env,
     started: Instant,
     table: Mutex<RouteTable>,
+    /// The subscriptions of [`Connections::observe_sites`].
+    observers: Mutex<Vec<Weak<Subscription>>>,
     /// A counter that grows with each change of a connection or a report. The counter follows the wall clock, so it
     /// also grows across restarts.
     pub changes: watch::Sender<u64>,
@@ -112,10 +119,23 @@ pub(super) struct Connections {
 impl Connections {
     pub fn new(env: Env) -> Connections {
         let changes = watch::Sender::new(env.clock.wall_ms().max(1));
-        Connections { env, started: Instant::now(), table: Mutex::default(), changes }
+        Connections { env, started: Instant::now(), table: Mutex::default(), observers: Mutex::default(), changes }
     }
 
-    /// Signals a change of a connection or a report.
+    /// Subscribes to the changes of all connections and reports, on any server of this datacenter.
+    pub(super) fn observe_sites(&self) -> Arc<Subscription> {
+        let subscription = Arc::<Subscription>::default();
+        self.observers.lock().push(Arc::downgrade(&subscription));
+        subscription
+    }
+
+    /// Signals a change of one site's connection or report.
+    pub(super) fn signal_site_change(&self, name: &ServerName) {
+        self.observers.lock().retain(|observer| observer.upgrade().inspect(|open| open.add(name)).is_some());
+        self.signal_change();
+    }
+
+    /// Wakes the tasks that watch [`Connections::changes`].
     pub(crate) fn signal_change(&self) {
         self.changes.send_modify(|count| *count = self.env.clock.wall_ms().max(*count + 1));
     }
@@ -199,8 +219,9 @@ impl Connections {
         for route in table.routes.get_mut(name).into_iter().flatten().filter(|route| route.is_local) {
             Arc::make_mut(&mut route.presence).duplicate = Some((address, self.env.clock.wall_ms()));
         }
-        table.notify_subscribers(&name.into());
-        self.signal_change();
+        let name = ServerName::from(name);
+        table.notify_subscribers(&name);
+        self.signal_site_change(&name);
     }
 
     /// Subscribes to this server's connections, starting with all that are open.
@@ -254,11 +275,11 @@ impl Registration<'_> {
             table.notify_subscribers(&name);
         }
         if routes.is_empty() {
-            table.lost_ms.insert(name, self.connections.env.clock.wall_ms());
+            table.lost_ms.insert(Arc::clone(&name), self.connections.env.clock.wall_ms());
         } else {
-            table.routes.insert(name, routes);
+            table.routes.insert(Arc::clone(&name), routes);
         }
-        self.connections.signal_change();
+        self.connections.signal_site_change(&name);
     }
 }
 

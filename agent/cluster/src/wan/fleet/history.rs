@@ -15,11 +15,12 @@ use tokio::sync::Notify;
 use tokio::time::sleep;
 
 use super::Fleet;
+use super::changed_sites::ChangedSites;
 
 /// The minimum time between two writes of reported failures.
 const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The minimum time between two searches for late failures. A search visits every site.
+/// The minimum time between two searches for late failures.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The maximum number of sites in one write, chosen so that the write stays below the size limit of a command.
@@ -101,6 +102,7 @@ impl Fleet {
         let mut records =
             self.deps.store.watch(&[Topic::documents(Collection::Rollout), Topic::documents(Collection::Site)]);
         let (mut sites, mut recorded) = (self.site_changes(), RecordedLateFailures::default());
+        let mut changed = self.changed_sites();
         loop {
             let leadership = self.deps.consensus.leadership();
             if !leadership.is_self {
@@ -108,7 +110,10 @@ impl Fleet {
                 continue;
             }
             sites.mark_unchanged();
-            let may_have_more = self.record_batch_of_late_failures(&mut recorded).await;
+            let may_have_more = self.record_batch_of_late_failures(&mut recorded, &mut changed).await;
+            if may_have_more {
+                changed.revisit_all();
+            }
             sleep(SEARCH_INTERVAL).await;
             if !may_have_more {
                 tokio::select! {
@@ -122,13 +127,19 @@ impl Fleet {
     }
 
     /// Returns whether failures may be left to record, because the batch was full or the write failed.
-    async fn record_batch_of_late_failures(&self, recorded: &mut RecordedLateFailures) -> bool {
+    async fn record_batch_of_late_failures(
+        &self,
+        recorded: &mut RecordedLateFailures,
+        changed: &mut ChangedSites,
+    ) -> bool {
         let latest = self.deps.store.read(State::rollout_head).map(|head| head.rollout);
         let Some(rollout) = latest.filter(|rollout| rollout.phase == Phase::Complete) else { return false };
         if recorded.rollout != rollout.id {
             *recorded = RecordedLateFailures { rollout: rollout.id, sites: BTreeSet::new() };
+            changed.revisit_all();
         }
-        let (names, failures): (Vec<String>, Vec<Change>) = late_failures(&rollout, &self.site_states())
+        let visit = self.deps.store.read(|state| changed.take(state));
+        let (names, failures): (Vec<String>, Vec<Change>) = late_failures(&rollout, &self.visited_states(&visit))
             .into_iter()
             .filter(|late| !recorded.sites.contains(late.site))
             .take(SITES_PER_WRITE_MAX)

@@ -6,6 +6,7 @@
 //! dial.rs         the site's side: its leader keeps one connection to each hub
 //! first_contact.rs `lictor init` redeems an invitation before the site's server has started
 //! reachability.rs the site tests whether it could connect again
+//! changed_sites.rs the sites that a periodic task must visit
 //! clients.rs      the hub admits and revokes the client agents of a site
 //! connections.rs  the connections of this server and of the other local servers
 //! delivery/       sends the desired state to sites, and applies it there
@@ -38,6 +39,7 @@
 //! Work for one site never iterates over the other sites. Opening or closing a connection causes no Raft write.
 
 mod accept;
+mod changed_sites;
 mod clients;
 mod connections;
 mod delivery;

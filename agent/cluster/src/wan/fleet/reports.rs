@@ -6,6 +6,7 @@ use std::io;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use agent_core::fleet::batches::in_commands;
 use agent_core::fleet::registry::Site;
 use agent_core::fleet::report::{
     REPORT_BYTES_MAX, Report, ReportUpdate, SavedReport, SiteState, StoredReport, SummaryPool,
@@ -22,6 +23,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::Fleet;
+use super::changed_sites::Visit;
 use super::connections::Subscription;
 use super::siblings::send_sibling_request;
 use crate::wan::exchange::{SiblingRequest, read_exactly, read_up_to, split_message, write};
@@ -41,11 +43,11 @@ const SHARED_REPORT_BYTES_MAX: usize = 8 * REPORT_BYTES_MAX;
 
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The minimum time between two passes of the leader over all reports.
+/// The minimum time between two passes of the leader over the changed reports.
 const SAVE_DELAY: Duration = Duration::from_secs(15);
 
-/// The maximum number of reports in one Raft entry, chosen so that the entry stays below the size limit of a command.
-const REPORTS_PER_RAFT_ENTRY_MAX: usize = 6;
+/// When each site's changed report must be written to Raft, for the reports that are not due yet.
+type DueTimes = BTreeMap<String, UnixMs>;
 
 /// Why a site did not send its report on request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -248,7 +250,8 @@ impl Fleet {
                 report = Arc::new(next);
                 self.reports.0.lock().summaries.share(&mut report);
             }
-            self.store_report_from_site(site, &report, device_ms, requests).await.ok_or_else(revoked)?;
+            // Boxed, so that a waiting stream needs little memory.
+            Box::pin(self.store_report_from_site(site, &report, device_ms, requests)).await.ok_or_else(revoked)?;
             requests.answered.send_modify(|known| *known = answered.max(*known));
         }
     }
@@ -282,8 +285,8 @@ impl Fleet {
         let name = ServerName::from(name);
         stored.traffic.count(route.map_or(0, |route| route.uplink.take_uncounted_bytes()), stored.received_ms);
         self.reported_failures.observe(&name, report);
-        table.publish(name, stored);
-        self.connections.signal_change();
+        table.publish(Arc::clone(&name), stored);
+        self.connections.signal_site_change(&name);
         Some(())
     }
 
@@ -293,8 +296,9 @@ impl Fleet {
         let (state, mut table) = (self.deps.store.snapshot(), self.reports.0.lock());
         let Some(mut stored) = table.current(&state, name, &site) else { return };
         stored.traffic.count(uplink.take_uncounted_bytes(), self.env.clock.wall_ms());
-        table.publish(name.into(), stored);
-        self.connections.signal_change();
+        let name = ServerName::from(name);
+        table.publish(Arc::clone(&name), stored);
+        self.connections.signal_site_change(&name);
     }
 
     /// Stores a report shared by another hub server. The site's record may not have reached this server yet, so the
@@ -308,8 +312,8 @@ impl Fleet {
         };
         if received.get(&name).is_none_or(is_newer) {
             self.reported_failures.observe(&name, &stored.report);
-            received.insert(name, stored);
-            self.connections.signal_change();
+            received.insert(Arc::clone(&name), stored);
+            self.connections.signal_site_change(&name);
         }
     }
 
@@ -347,15 +351,28 @@ impl Fleet {
     pub(super) async fn maintain_reports(&self) {
         let mut changes = self.site_changes();
         let mut records = self.deps.store.watch(&[Topic::documents(Collection::Site)]);
+        let (mut changed, mut due) = (self.changed_sites(), DueTimes::new());
+        let mut previous_leadership = self.deps.consensus.leadership();
         loop {
             sleep(SAVE_DELAY).await;
             changes.mark_unchanged();
             let leadership = self.deps.consensus.leadership();
-            self.evict_reports();
-            let (ops, mut delay) = if leadership.is_self { self.due_report_writes(false) } else { (Vec::new(), None) };
-            for batch in ops.chunks(REPORTS_PER_RAFT_ENTRY_MAX) {
-                if let Err(error) = self.server().write_documents(batch.to_vec()).await {
+            if std::mem::replace(&mut previous_leadership, leadership.clone()) != leadership {
+                changed.revisit_all();
+            }
+            let now_ms = self.env.clock.wall_ms();
+            due.extract_if(.., |_, due_ms| *due_ms <= now_ms).for_each(|(name, _)| changed.revisit(&name));
+            let visit = self.deps.store.read(|state| changed.take(state));
+            self.evict_reports(&visit);
+            if matches!(visit, Visit::All) {
+                due.clear();
+            }
+            let ops = if leadership.is_self { self.due_report_writes(&visit, &mut due, false) } else { Vec::new() };
+            let mut delay = due.values().min().map(|due_ms| Duration::from_millis(due_ms.saturating_sub(now_ms)));
+            for batch in in_commands(ops) {
+                if let Err(error) = self.server().write_documents(batch).await {
                     tracing::warn!(%error, "could not store the reports of the sites; retrying");
+                    changed.revisit_all();
                     delay = Some(SAVE_DELAY);
                     break;
                 }
@@ -376,14 +393,23 @@ impl Fleet {
         if !self.deps.consensus.leadership().is_self {
             return;
         }
-        for batch in self.due_report_writes(true).0.chunks(REPORTS_PER_RAFT_ENTRY_MAX) {
-            if let Err(error) = self.server().write_documents(batch.to_vec()).await {
+        let ops = self.due_report_writes(&Visit::All, &mut DueTimes::new(), true);
+        for batch in in_commands(ops) {
+            if let Err(error) = self.server().write_documents(batch).await {
                 return tracing::warn!(%error, "could not store the reports of the sites before shutting down");
             }
         }
     }
 
-    fn evict_reports(&self) {
+    fn evict_reports(&self, visit: &Visit) {
+        // A site that still has a current report leaves nothing to evict.
+        let is_needed = match visit {
+            Visit::All => true,
+            Visit::Only(names) => names.iter().any(|name| self.report(name).is_none()),
+        };
+        if !is_needed {
+            return self.reports.0.lock().summaries.evict_unused();
+        }
         let (state, mut table) = (self.deps.store.snapshot(), self.reports.0.lock());
         table.streams.retain(|_, stream| stream.strong_count() > 0);
         table.saved.retain(|name, _| state.report_document(name).is_some());
@@ -395,13 +421,13 @@ impl Fleet {
         table.summaries.evict_unused();
     }
 
-    /// Returns the report writes that are due, and the time until the next write is due. With `is_final`, every changed
+    /// Returns the report writes that are due, and enters the later ones in `due`. With `is_final`, every changed
     /// report is due. Writes that only update a traffic count come last, because a shutdown may not wait for them all.
-    fn due_report_writes(&self, is_final: bool) -> (Vec<DocumentOp>, Option<Duration>) {
+    fn due_report_writes(&self, visit: &Visit, due: &mut DueTimes, is_final: bool) -> Vec<DocumentOp> {
         let (state, now_ms) = (self.deps.store.snapshot(), self.env.clock.wall_ms());
-        let (mut ops, mut next_ms) = (Vec::new(), None::<UnixMs>);
-        let mut traffic_ops = Vec::new();
-        for SiteState { name, connection, desired, record, .. } in self.site_states() {
+        let (mut ops, mut traffic_ops) = (Vec::new(), Vec::new());
+        for SiteState { name, connection, desired, record, .. } in self.visited_states(visit) {
+            due.remove(&name);
             // The listed report may name a revision that the hub withholds. Only what the site has sent is saved.
             let Some(stored) = self.reports.current(&state, &name, &record) else {
                 ops.extend(state.report_document(&name).map(|_| SavedReport::delete(&name)));
@@ -421,15 +447,13 @@ impl Fleet {
                 traffic_ops.extend(updated.map(|updated| updated.put(&name)));
             }
             match due_ms {
-                Some(due_ms) if due_ms > now_ms && !is_final => {
-                    next_ms = Some(next_ms.map_or(due_ms, |next| next.min(due_ms)));
-                }
+                Some(due_ms) if due_ms > now_ms && !is_final => _ = due.insert(name, due_ms),
                 Some(_) => ops.push(SavedReport { stored, written_ms: now_ms, was_online, streak }.put(&name)),
                 None => {}
             }
         }
         ops.extend(traffic_ops);
-        (ops, next_ms.map(|next_ms| Duration::from_millis(next_ms - now_ms)))
+        ops
     }
 }
 

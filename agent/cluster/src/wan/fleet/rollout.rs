@@ -19,6 +19,9 @@ use super::Fleet;
 /// batches.
 const STEP_INTERVAL: Duration = Duration::from_millis(200);
 
+/// The minimum time between two such steps for each site, which keeps their share of the CPU constant in a large fleet.
+const STEP_INTERVAL_PER_SITE: Duration = Duration::from_micros(40);
+
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The maximum number of probes (requests for a new report) in flight.
@@ -49,7 +52,12 @@ async fn drive_rollouts(fleet: &Arc<Fleet>) {
     loop {
         sites.mark_unchanged();
         let (now, state) = (fleet.env.now(), fleet.deps.store.snapshot());
-        let step = controller.step(now, fleet.env.clock.wall_ms(), &state, || fleet.rollout_sites());
+        let mut site_count = 0;
+        let step = controller.step(now, fleet.env.clock.wall_ms(), &state, || {
+            let facts = fleet.rollout_sites();
+            site_count = u32::try_from(facts.len()).unwrap_or(u32::MAX);
+            facts
+        });
         let before = state.rollout_head().unwrap_or_default().rollout;
         drop(state);
         if before.phase != Phase::Running {
@@ -72,7 +80,7 @@ async fn drive_rollouts(fleet: &Arc<Fleet>) {
                 probes.process_next_result(fleet, &mut controller).await;
             }
         };
-        let _elapsed = timeout(STEP_INTERVAL, answer_more).await;
+        let _elapsed = timeout(STEP_INTERVAL.max(STEP_INTERVAL_PER_SITE * site_count), answer_more).await;
     }
 }
 
@@ -135,9 +143,10 @@ fn log_change(before: &Rollout, after: &Rollout) {
 impl Fleet {
     /// Returns the admitted sites in the form that the rollout controller uses.
     pub fn rollout_sites(&self) -> Sites {
+        let state = self.deps.store.snapshot();
         let admitted = self.all_records().into_iter().filter(|(_, record)| record.device.is_some());
         let facts = admitted.map(|(name, record)| {
-            let stored = self.report(&name).filter(|_| self.is_connected(&name));
+            let stored = self.reports.current(&state, &name, &record).filter(|_| self.is_connected(&name));
             let (report, attribution) = stored.map(|stored| (stored.report, stored.attribution)).unzip();
             let attribution = attribution.unwrap_or_default();
             let window = self.rollout_window(&name, &record);

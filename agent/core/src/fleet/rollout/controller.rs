@@ -13,14 +13,15 @@ use super::policy::OnFailure;
 use super::record::{Activity, Counts, Member, MemberBatch, Phase, Rollout, RolloutHead, put_member_batch_op};
 use super::selection::{Membership, SiteFacts, Sites};
 use crate::Instant;
+use crate::fleet::batches::in_commands;
 use crate::fleet::report::Report;
 use crate::state::State;
 use crate::state::tables::{DocumentOp, UnixMs};
 
 const MEMBERS_PER_BATCH: usize = 64;
 
-/// The maximum number of member batches in one write. This many batches stay below the size limit of a command, even if
-/// every member has a long failure message.
+/// The maximum number of member batches in one write of failures. This many batches stay below the size limit of a
+/// command, even if every member has a long failure message.
 const BATCHES_PER_WRITE: usize = 8;
 
 /// The minimum time between two writes that only update the displayed progress.
@@ -275,8 +276,7 @@ impl Progress {
         batch_count: usize,
     ) -> Option<Vec<DocumentOp>> {
         let stage = &head.rollout.stages[head.rollout.stage];
-        let mut taken = self.filler.select(inputs.now, &stage.scope, members, inputs.sites);
-        taken.truncate(MEMBERS_PER_BATCH * BATCHES_PER_WRITE);
+        let taken = self.filler.select(inputs.now, &stage.scope, members, inputs.sites);
         if !taken.is_empty() {
             return Some(add_members(head, &taken, inputs.sites, batch_count));
         }
@@ -292,7 +292,8 @@ impl Progress {
     }
 }
 
-/// Returns the write that adds sites to the current stage, in new batches after the `batch_count` existing ones.
+/// Returns the write that adds sites to the current stage, in new batches after the `batch_count` existing ones. It
+/// adds as many of `sites` as fit into one command, because each such write makes every hub server revisit all sites.
 fn add_members(
     head: &mut RolloutHead,
     sites: &[(&str, &Report)],
@@ -305,8 +306,10 @@ fn add_members(
         ((*site).to_owned(), Member { stage, baseline, ..Member::default() })
     };
     let batches = sites.chunks(MEMBERS_PER_BATCH).zip(batch_count..);
-    let added = batches.map(|(sites, position)| put_member_batch_op(id, position, &sites.iter().map(member).collect()));
-    head.rollout.stages[stage].counts.updating += u32::try_from(sites.len()).unwrap_or(u32::MAX);
+    let ops = batches.map(|(sites, position)| put_member_batch_op(id, position, &sites.iter().map(member).collect()));
+    let added = in_commands(ops).next().unwrap_or_default();
+    let count = sites.len().min(added.len() * MEMBERS_PER_BATCH);
+    head.rollout.stages[stage].counts.updating += u32::try_from(count).unwrap_or(u32::MAX);
     head.rollout.set_activity(Activity::Updates, None);
     head.store_ops_with_target_change().into_iter().chain(added).collect()
 }

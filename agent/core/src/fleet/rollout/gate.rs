@@ -20,8 +20,8 @@ use crate::fleet::desired::RevisionId;
 use crate::fleet::report::Report;
 use crate::state::tables::UnixMs;
 
-/// How long a site may be disconnected before it fails. 5,000 sites need about 100 seconds to move from a failed hub
-/// server to the other servers.
+/// How long a site may be disconnected before it fails. The sites of a failed hub server can need 100 seconds to move
+/// to the other servers.
 const RECONNECT_GRACE_PERIOD: Duration = Duration::from_secs(120);
 
 /// How long a new problem may last before the member fails. The rollout's wait time applies instead if it is shorter.

@@ -3,8 +3,9 @@
 //! Every write replaces the [`RolloutHead`] with a check-and-set, which orders the leader's and the operators' changes.
 //! Members are stored in batches, because the full list would not fit into one command.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
 use super::health::Baseline;
@@ -283,6 +284,13 @@ impl State {
     /// The members of a rollout, by site name.
     pub fn rollout_members(&self, rollout: u64) -> BTreeMap<String, Member> {
         self.rollout_member_batches(rollout).into_iter().flatten().collect()
+    }
+
+    /// The names of a rollout's members. This is cheaper than [`State::rollout_members`].
+    pub(super) fn rollout_member_names(&self, rollout: u64) -> BTreeSet<String> {
+        let decode = |text: &str| serde_json::from_str::<BTreeMap<String, IgnoredAny>>(text).unwrap_or_default();
+        let batches = self.documents_with_id_prefix(Collection::Rollout, members_prefix(rollout));
+        batches.flat_map(|(_, batch)| decode(&batch.text).into_keys()).collect()
     }
 
     pub(super) fn rollout_member_batches(&self, rollout: u64) -> Vec<MemberBatch> {

@@ -23,9 +23,8 @@ impl Targets {
     /// keep their current state.
     pub fn load(state: &State) -> Option<Targets> {
         let head = state.rollout_head().filter(|_| state.delivery_hold().is_none())?;
-        let members = head.rollout.phase.is_active().then(|| state.rollout_members(head.rollout.id));
-        let members = members.unwrap_or_default().into_keys().collect();
-        Some(Targets { stable: head.stable, rollout: head.rollout, members })
+        let members = head.rollout.phase.is_active().then(|| state.rollout_member_names(head.rollout.id));
+        Some(Targets { stable: head.stable, rollout: head.rollout, members: members.unwrap_or_default() })
     }
 
     /// The last index at which the targets may have changed.
