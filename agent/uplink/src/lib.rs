@@ -9,7 +9,7 @@
 //! retry_limit.rs      ends the exchange with an abandoned attempt
 //! connection.rs       an open connection
 //! error.rs            the errors of endpoints, connections and streams
-//! silence.rs          detects a dead hub server
+//! silence.rs          detects a dead hub server, and moves to another one
 //! metering.rs         traffic with its headers, and extra keepalives
 //! config.rs           timeouts, windows and limits
 //! tunnel.rs           QUIC packets inside TLS over TCP

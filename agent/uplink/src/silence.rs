@@ -1,9 +1,12 @@
 //! Detects a dead hub server sooner than QUIC's idle timer, which is slow because the first unanswered keepalive
 //! restarts it.
 
+use std::pin::Pin;
 use std::time::Duration;
 
-use tokio::time::sleep;
+use agent_core::fleet::failover::{Action, Failover};
+use agent_core::fleet::wire::UPLINK_TEST_CLOSE_REASON;
+use tokio::time::{sleep, timeout};
 
 use crate::Uplink;
 use crate::connection::SILENCE_CLOSE_REASON;
@@ -14,6 +17,53 @@ const KEEPALIVE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 impl Uplink {
+    /// Looks for another hub server whenever a keepalive goes unanswered, by the rules of [`Failover`]. Once the site
+    /// must move, closes this connection and returns the result of `search`.
+    ///
+    /// `keep_alive` is the interval that the connection was dialed with. `search` gets the number of earlier searches,
+    /// and returns a connection to an authenticated server, on which nothing has been sent yet.
+    pub async fn move_when_silent<T, F>(&self, keep_alive: Duration, search: impl Fn(usize) -> F) -> (Uplink, T)
+    where
+        F: Future<Output = Option<(Uplink, T)>>,
+    {
+        let mut failover = Failover::new(self.keep_alive_interval(keep_alive));
+        let mut received = self.traffic_counters().bytes_received;
+        let mut searching: Option<Pin<Box<F>>> = None;
+        let mut found: Option<(Uplink, T)> = None;
+        loop {
+            let delay = failover.check_delay(self.shared.connection.rtt());
+            let finished = match &mut searching {
+                Some(dialing) => timeout(delay, dialing).await.ok(),
+                None => {
+                    sleep(delay).await;
+                    None
+                }
+            };
+            if let Some(result) = finished {
+                failover.record_search(result.is_some());
+                (searching, found) = (None, result);
+            }
+            let before = std::mem::replace(&mut received, self.traffic_counters().bytes_received);
+            match failover.check(received != before) {
+                Action::Stay => {
+                    searching = None;
+                    if let Some((unused, _)) = found.take() {
+                        unused.close(UPLINK_TEST_CLOSE_REASON);
+                    }
+                }
+                Action::Wait => {}
+                Action::SendKeepAlive => self.send_keep_alive(),
+                Action::Search(number) => searching = Some(Box::pin(search(number))),
+                Action::Move => {
+                    if let Some(replacement) = found.take() {
+                        self.close(SILENCE_CLOSE_REASON);
+                        return replacement;
+                    }
+                }
+            }
+        }
+    }
+
     /// Closes the connection once a keepalive goes unanswered, and returns the close reason. `keep_alive` is the
     /// interval that the connection was dialed with.
     pub async fn close_when_silent(&self, keep_alive: Duration) -> String {

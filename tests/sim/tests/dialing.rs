@@ -2,13 +2,18 @@
 
 use std::time::Duration;
 
-use sim::fleet::dialing::{run_hub_growth, run_quic_firewall};
+use sim::fleet::dialing::{run_hub_growth, run_hub_server_failure, run_quic_firewall};
 use sim::fleet::keep_alive::{run_power_cut_during_probe, run_short_nat_timeouts};
 use sim::seeds::Seeds;
 
 #[test]
 fn sites_move_to_hub_servers_that_joined_while_they_were_connected() {
     Seeds { ci: 1, all: 20 }.check(run_hub_growth);
+}
+
+#[test]
+fn a_site_keeps_its_connection_in_a_short_outage_and_leaves_a_dead_hub_server_within_45_seconds() {
+    Seeds { ci: 2, all: 20 }.check(run_hub_server_failure);
 }
 
 #[test]

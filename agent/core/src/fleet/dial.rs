@@ -77,6 +77,13 @@ impl HubSchedule {
         addresses.get(self.position().checked_rem(addresses.len())?)
     }
 
+    /// Makes `address` the address of the current attempt, if it is in the list.
+    pub fn select(&mut self, addresses: &[String], address: &str) {
+        if let Some(position) = addresses.iter().position(|listed| listed == address) {
+            (self.cursor, self.is_returning) = (position, false);
+        }
+    }
+
     fn position(&self) -> usize {
         self.responsive.filter(|_| self.is_returning).unwrap_or(self.cursor)
     }
@@ -150,6 +157,14 @@ mod tests {
             assert_eq!(count_attempts_within(72, outcome) - count_attempts_within(48, outcome), 384);
         }
         assert!(count_attempts_within(24, Outcome::Rejected) < 140);
+    }
+
+    #[test]
+    fn a_site_that_has_moved_to_a_server_tries_the_next_one_after_losing_it() {
+        let (mut schedule, addresses) = (HubSchedule::new(0), ["a", "b", "c"].map(String::from));
+        schedule.select(&addresses, "b");
+        schedule.record_outcome(Instant::START, Outcome::Closed(MINUTE), 0);
+        assert_eq!(schedule.address(&addresses), Some(&addresses[2]));
     }
 
     #[test]

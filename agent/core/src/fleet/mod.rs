@@ -17,6 +17,7 @@ pub mod desired;
 pub mod diagnostics;
 pub mod dial;
 pub mod evidence;
+pub mod failover;
 pub mod forward;
 pub mod handshake_limit;
 pub mod history;

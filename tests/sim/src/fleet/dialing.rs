@@ -1,4 +1,4 @@
-//! Scenarios for how a site reaches its hub: a hub that grows, and a firewall that cuts QUIC connections.
+//! Scenarios for how a site reaches its hub: a hub that grows, a dead hub server, and a firewall that cuts QUIC.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use super::checks::{Checks, RECONNECT_TIME};
 use super::model::{Node, site_name};
-use super::{Fleet, Plan, simulate};
+use super::{Fault, Fleet, Outage, Plan, simulate};
 use crate::federation::api::{ROOT_TOKEN, retry};
 use crate::federation::driver::Driver;
 use crate::federation::host::Address;
@@ -18,6 +18,18 @@ const ANNOUNCEMENT_TIME: Duration = Duration::from_secs(10);
 
 /// The time in which a site gives up on QUIC. It covers two connections that time out.
 const FALLBACK_TIME: Duration = Duration::from_secs(180);
+
+/// The time in which the sites of a dead hub server must be connected to another one.
+const FAILOVER_TIME: Duration = Duration::from_secs(45);
+
+/// An outage that covers a keepalive and a search for another server, but ends before the idle timeout.
+const SHORT_OUTAGE: Duration = Duration::from_secs(45);
+
+/// Cuts the uplink of a site whose hub has three servers, and then the power of the site's hub server.
+pub fn run_hub_server_failure(seed: u64) -> Report {
+    let plan = Plan { hub_is_cluster: true, hub_has_names: seed % 2 == 1, ..Plan::default() };
+    simulate(seed, plan, Fleet::check_site_leaves_only_a_dead_server)
+}
 
 /// Grows a hub from one server to three, and destroys the first server. One site stays on, and one is switched off
 /// until that server is gone.
@@ -31,6 +43,32 @@ pub fn run_quic_firewall(seed: u64, lifetime: Duration) -> Report {
 }
 
 impl Fleet {
+    fn check_site_leaves_only_a_dead_server(&mut self) -> Result<(), String> {
+        self.install()?;
+        self.check(RECONNECT_TIME)?;
+        self.run_for(ANNOUNCEMENT_TIME)?;
+        let before = self.read_site(0)?;
+        self.inject(Fault::Down(Outage::Uplink, SHORT_OUTAGE), 0)?;
+        self.wait_until_fault_ends()?;
+        self.run_for(FAILOVER_TIME)?;
+        let after = self.read_site(0)?;
+        if after["Status"] != "online" || after["Since"] != before["Since"] {
+            return Err(format!("failover: a short outage has ended a connection: {before} became {after}"));
+        }
+
+        let holder = self.nodes(|node| node.site().is_none() && after["HubServer"] == node.name());
+        self.destroy(&holder);
+        self.model.lock().hub.retain(|node| !holder.contains(node));
+        self.run_for(FAILOVER_TIME)?;
+        for site in 0..self.plan.sites.len() - 1 {
+            let view = self.read_site(site)?;
+            if view["Status"] != "online" || view["HubServer"] == after["HubServer"] {
+                return Err(format!("failover: {} has not left the dead hub server: {view}", site_name(site)));
+            }
+        }
+        self.wait_until_hub_reaches_all_sites()
+    }
+
     fn check_sites_follow_a_growing_hub(&mut self) -> Result<(), String> {
         self.install()?;
         self.check(RECONNECT_TIME)?;

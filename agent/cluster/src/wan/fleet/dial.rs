@@ -11,11 +11,13 @@ use agent_core::digest::Digest;
 use agent_core::fleet::PinnedCa;
 use agent_core::fleet::admission::Rejection;
 use agent_core::fleet::dial::{HubSchedule, Outcome, find_same_host_other_port};
+use agent_core::fleet::failover::search_address;
 use agent_core::fleet::hub::{self, Hub, Stage};
 use agent_core::fleet::keep_alive::TcpMove;
 use agent_core::fleet::wire::{Credential, Hello, Verdict, Welcome};
 use agent_core::state::tables::Collection;
 use agent_core::watch::Topic;
+use agent_tls::WanTls;
 use agent_uplink::{Dialer, HubDialOptions, Stalled, Transport, TransportChoice, Uplink};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout};
@@ -57,6 +59,15 @@ pub(super) struct ReachedHub {
     pub address: SocketAddr,
     /// The number of servers that the hub announced last.
     pub servers: usize,
+}
+
+/// The details of a new connection to a hub, which the site has yet to introduce itself on.
+struct DialedHub {
+    address: String,
+    /// The CA that authenticated the hub.
+    ca: PinnedCa,
+    /// The certificate that the site presented.
+    tls: Arc<WanTls>,
 }
 
 /// A connection on which the hub has responded to the site's handshake.
@@ -102,6 +113,7 @@ pub(super) async fn run(fleet: &Arc<Fleet>, links: &Arc<Links>) {
                 name: name.clone(),
                 transports: TransportChoice::default(),
                 tcp_move: TcpMove::default(),
+                replacement: None,
             };
             running
                 .entry(name)
@@ -121,6 +133,8 @@ struct HubConnection {
     name: String,
     transports: TransportChoice,
     tcp_move: TcpMove,
+    /// The connection to another hub server, for which the site has left a silent one.
+    replacement: Option<(Uplink, DialedHub)>,
 }
 
 impl HubConnection {
@@ -130,7 +144,14 @@ impl HubConnection {
         loop {
             let hub = fleet.deps.store.read(|state| state.hub(&self.name)).map(|record| record.content.known);
             let hub = hub.unwrap_or_default();
-            let address = schedule.address(&fleet.hub_addresses(&self.name, &hub)).cloned().unwrap_or_default();
+            let addresses = fleet.hub_addresses(&self.name, &hub);
+            let address = match &self.replacement {
+                Some((_, dialed)) => {
+                    schedule.select(&addresses, &dialed.address);
+                    dialed.address.clone()
+                }
+                None => schedule.address(&addresses).cloned().unwrap_or_default(),
+            };
             let outcome = match self.connect_and_serve(&hub, &address).await {
                 Ok(lasted) => Outcome::Closed(lasted),
                 Err(error) => {
@@ -139,7 +160,7 @@ impl HubConnection {
                 }
             };
             let delay = schedule.record_outcome(fleet.env.now(), outcome, fleet.env.random.u64());
-            if timeout(delay, self.wait_for_operator_action(&hub)).await.is_ok() {
+            if self.replacement.is_none() && timeout(delay, self.wait_for_operator_action(&hub)).await.is_ok() {
                 schedule = HubSchedule::new(fleet.env.random.u64());
             }
         }
@@ -161,11 +182,17 @@ impl HubConnection {
 
     /// Connects, and returns how long the connection lasted.
     async fn connect_and_serve(&mut self, hub: &Hub, address: &str) -> Result<Duration, AttemptError> {
-        let AnsweredHandshake { uplink, ca, own_ca, verdict } = self.connect(hub, address).await?;
+        let AnsweredHandshake { uplink, ca, own_ca, verdict } = match self.replacement.take() {
+            Some((uplink, dialed)) => Box::pin(self.introduce(hub, uplink, dialed)).await?,
+            None => self.connect(hub, address).await?,
+        };
         self.transports.record_connected(uplink.transport());
         let connected = Instant::now();
         match verdict {
-            Verdict::Accepted(welcome) => self.serve_hub_connection(&uplink, address, *welcome, ca, own_ca).await?,
+            Verdict::Accepted(welcome) => {
+                let replacement = self.serve_hub_connection(&uplink, address, *welcome, ca, own_ca).await?;
+                self.replacement = replacement;
+            }
             Verdict::Pending => {
                 let fingerprint = self.own_fingerprint();
                 self.record_connection_failure(
@@ -226,6 +253,16 @@ impl HubConnection {
     }
 
     async fn handshake(&self, hub: &Hub, address: &str, prefer: Transport) -> Result<AnsweredHandshake, AttemptError> {
+        let (uplink, dialed) = self.dial_and_authenticate(hub, address, prefer).await?;
+        self.introduce(hub, uplink, dialed).await
+    }
+
+    async fn dial_and_authenticate(
+        &self,
+        hub: &Hub,
+        address: &str,
+        prefer: Transport,
+    ) -> Result<(Uplink, DialedHub), AttemptError> {
         let fleet = &self.fleet;
         let (dialer, tls) = fleet
             .endpoint
@@ -235,6 +272,12 @@ impl HubConnection {
         let uplink = self.dial(&dialer, hub, address, prefer).await?;
         let ca = fleet.authenticate_hub(&self.name, hub, &uplink).map_err(attempt_error)?;
         fleet.attempts.send_modify(|attempts| _ = attempts.hub_addresses.insert(address.to_owned()));
+        Ok((uplink, DialedHub { address: address.to_owned(), ca, tls }))
+    }
+
+    /// Sends the site's hello, and waits for the hub's verdict.
+    async fn introduce(&self, hub: &Hub, uplink: Uplink, dialed: DialedHub) -> Result<AnsweredHandshake, AttemptError> {
+        let (fleet, DialedHub { ca, tls, .. }) = (&self.fleet, dialed);
         let hello = Hello {
             site: fleet.identity.datacenter.clone(),
             server: fleet.server_info(),
@@ -250,6 +293,7 @@ impl HubConnection {
         Ok(AnsweredHandshake { uplink, ca, own_ca: hello.ca, verdict })
     }
 
+    /// Serves a connection until it ends. Returns its replacement if the site has moved to another hub server.
     async fn serve_hub_connection(
         &self,
         uplink: &Uplink,
@@ -257,7 +301,7 @@ impl HubConnection {
         welcome: Welcome,
         verified_by: PinnedCa,
         own_ca: Digest,
-    ) -> Result<(), AttemptError> {
+    ) -> Result<Option<(Uplink, DialedHub)>, AttemptError> {
         let (fleet, name) = (&self.fleet, &self.name);
         if !welcome.server.is_valid() {
             return Err(attempt_error("the hub sent an invalid node name or version"));
@@ -288,30 +332,52 @@ impl HubConnection {
         tracing::info!(hub = name, address = %uplink.address(), transport = ?uplink.transport(), "site connection established");
         fleet.set_keep_alive_interval(name, uplink.keep_alive_interval(self.keep_alive()));
         let path = HubPath { hub: name, address: dialed, uplink };
+        let (mut replacement, announces_servers) = (None, welcome.configured_addresses.is_empty());
         let reason = tokio::select! {
             biased;
             reason = inbound::serve(fleet, &self.links, uplink, RemoteEnd::Hub(name.clone())) => reason,
             never = super::reporting::run(fleet, &self.links.deps.gossip, name, uplink) => match never {},
-            reason = self.close_early_when_silent(uplink) => reason,
+            found = self.close_early_when_silent(path, announces_servers) => {
+                replacement = found;
+                uplink.closed().await
+            }
             reason = fleet.close_after_own_rotation(&self.links, own_ca, uplink) => reason,
             reason = fleet.adapt_keep_alive(path, self.tcp_move) => reason,
             never = fleet.subscribe_to_desired_state(name, uplink) => match never {},
             never = fleet.send_values(name, uplink) => match never {},
         };
         self.record_connection_failure(&uplink.address().to_string(), format!("the connection was lost: {reason}"));
-        Ok(())
+        Ok(replacement)
     }
 
-    /// Closes a silent connection early if another hub server may be up, if a firewall may have cut the connection, or
-    /// if the connection uses TCP, which does not survive an address change. Otherwise the idle timeout applies, which
-    /// saves a handshake after a short outage.
-    async fn close_early_when_silent(&self, uplink: &Uplink) -> String {
-        if uplink.transport() == Transport::Quic && !self.transports.suspects_firewall() {
+    /// Closes a silent connection early if a firewall may have cut it, or if it uses TCP, which does not survive an
+    /// address change. Any other connection is closed only for one to another hub server, which is returned. Otherwise
+    /// the idle timeout applies, which saves a handshake after a short outage.
+    ///
+    /// A hub with `wan.addresses` does not announce its new servers, so it may always have another one.
+    async fn close_early_when_silent(&self, path: HubPath<'_>, announces_servers: bool) -> Option<(Uplink, DialedHub)> {
+        let HubPath { address: dialed, uplink, .. } = path;
+        if uplink.transport() == Transport::Tcp || self.transports.suspects_firewall() {
+            uplink.close_when_silent(self.keep_alive()).await;
+            return None;
+        }
+        if announces_servers {
             let mut attempts = self.fleet.attempts.subscribe();
             // This cannot fail, because `fleet` owns the sender.
             let _ = attempts.wait_for(|all| all.reached.get(&self.name).is_some_and(|hub| hub.servers > 1)).await;
         }
-        uplink.close_when_silent(self.keep_alive()).await
+        let random = self.fleet.env.random.u64();
+        let search = move |number| self.dial_other_server(dialed, random, number);
+        Some(uplink.move_when_silent(self.keep_alive(), search).await)
+    }
+
+    /// Runs one search for a server that can replace the silent one at `dialed`. See [`search_address`].
+    async fn dial_other_server(&self, dialed: &str, random: u64, search: usize) -> Option<(Uplink, DialedHub)> {
+        let hub = self.fleet.deps.store.read(|state| state.hub(&self.name))?.content.known;
+        let addresses = self.fleet.hub_addresses(&self.name, &hub);
+        let address = search_address(&addresses, dialed, random, search)?.as_str();
+        let result = self.dial_and_authenticate(&hub, address, Transport::Quic).await;
+        result.inspect_err(|error| tracing::debug!(address, %error, "could not reach another hub server")).ok()
     }
 
     /// Records why there is no connection, and logs the error if it differs from the previous error.

@@ -30,6 +30,9 @@ const PING_TIMEOUT: Duration = Duration::from_secs(3);
 /// The time limit for having another server of this datacenter ping a site.
 const CHALLENGE_TIMEOUT: Duration = Duration::from_secs(4);
 
+/// The time limit for having another server close a site's former connection. That server may have failed.
+const RECONNECTION_NOTICE_TIMEOUT: Duration = Duration::from_millis(500);
+
 const MESSAGE_BYTES_MAX: usize = 4 << 10;
 
 impl Challenge {
@@ -135,10 +138,12 @@ impl Fleet {
         if route.is_local {
             return self.answer_challenge(&challenge).await;
         }
+        let is_reconnection = route.presence.instance == challenge.instance;
+        let limit = if is_reconnection { RECONNECTION_NOTICE_TIMEOUT } else { CHALLENGE_TIMEOUT };
         let asked = async {
             receive(&mut send_sibling_request(&route.uplink, SiblingRequest::Challenge(challenge)).await?).await
         };
-        matches!(timeout(CHALLENGE_TIMEOUT, asked).await, Ok(Ok(true)))
+        matches!(timeout(limit, asked).await, Ok(Ok(true)))
     }
 
     async fn answer_challenge(&self, challenge: &Challenge) -> bool {
