@@ -200,7 +200,7 @@ demo KIND="cluster":
     cargo build --workspace --quiet
     tests/ui/{{ if KIND == "fleet" { "demo_fleet" } else { "demo" } }}.py "${CARGO_TARGET_DIR:-target}/debug/lictor"
 
-# Measure how long the web UI's pages take to open at a hub with SITES simulated sites.
+# Measure how long the web UI's pages take to open at a hub with SITES simulated sites, e.g. 5000,20000.
 ui-speed SITES="5000":
     cargo build --workspace --quiet
     tests/ui/fleet_speed.py "${CARGO_TARGET_DIR:-target}"/debug/{lictor,bench} {{SITES}}
@@ -272,7 +272,7 @@ release:
     cargo build --release
     @ls -l "${CARGO_TARGET_DIR:-target}/release/lictor"
 
-# Benchmark the shipped binary against Consul: all parts, or those named (see tests/bench/README.md).
+# Benchmark the shipped binary against its peers and BASELINE=path: all parts, or e.g. `release` (see tests/bench/README.md).
 bench *ARGS:
     cargo build --release --quiet -p bench
     cargo build --release --quiet --manifest-path plugins/Cargo.toml --target wasm32-wasip2 --target-dir "$plugins" -p ping -p script

@@ -34,9 +34,7 @@ impl Cluster {
         let servers = addresses.iter().map(server).collect::<io::Result<Vec<_>>>()?;
         let mut cluster = Cluster { servers, clients: Vec::new() };
         if kind == SystemKind::Etcd {
-            for server in &mut cluster.servers {
-                server.wait_until("/health", |body| body.windows(6).any(|part| part == b"\"true\""))?;
-            }
+            cluster.servers.iter_mut().try_for_each(ProcessUnderTest::wait_for_leadership)?;
             return Ok(cluster);
         }
         let is_settled = |body: &[u8]| body.windows(5).filter(|part| part == b":8300").count() == SERVERS;

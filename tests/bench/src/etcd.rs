@@ -1,6 +1,6 @@
-//! etcd 3.5: the command line for a three-server cluster, and a write load.
+//! etcd 3.5: the command line of a server, and the loads of writes and reads.
 //!
-//! Writes use gRPC, as etcd's clients do: a protobuf message after a 5-byte prefix, on one HTTP/2 connection per
+//! Requests use gRPC, as etcd's clients do: a protobuf message after a 5-byte prefix, on one HTTP/2 connection per
 //! client.
 
 use std::io;
@@ -13,14 +13,16 @@ use hyper::body::Bytes;
 use hyper::client::conn::http2::{SendRequest, handshake};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::net::TcpStream;
+use tokio::runtime::Builder;
 
+use crate::http::RequestSequence;
 use crate::load::{Client, LoadPlan, Outcome, run};
 use crate::subject::{Role, Target};
 
 /// The client port. It is the same as Consul's API port, because etcd never shares an address with an agent.
 pub const PORT: u16 = 8500;
 
-/// Returns the command line for one of the three servers.
+/// Returns the command line for a server.
 pub fn arguments(role: &Role, address: Ipv4Addr, folder: &Path) -> Vec<String> {
     let alone = vec![address];
     let members = match role {
@@ -43,42 +45,55 @@ pub fn arguments(role: &Role, address: Ipv4Addr, folder: &Path) -> Vec<String> {
     .into()
 }
 
-/// A client with its own connection.
-struct Writer {
+/// The size of every value.
+const VALUE_BYTES: usize = 100;
+
+/// Field 7 of a `RangeRequest`, which permits a stale result.
+const SERIALIZABLE_FIELD: [u8; 2] = [0x38, 1];
+
+/// A client with its own connection. `encode` builds the message of each request.
+struct GrpcClient<E> {
     number: usize,
-    keys: u64,
     uri: String,
     connection: SendRequest<Full<Bytes>>,
+    response_bytes_min: usize,
+    encode: E,
 }
 
-impl Client for Writer {
+impl<E: Fn(RequestSequence) -> Vec<u8> + 'static> Client for GrpcClient<E> {
     async fn exchange(&mut self, turn: u64) -> io::Result<()> {
-        let key = format!("bench/write/{:03}/{:04}", self.number, turn % self.keys);
+        let message = (self.encode)(RequestSequence { client: self.number, turn });
         let request = Request::post(&self.uri)
             .header("content-type", "application/grpc")
             .header("te", "trailers")
-            .body(Full::new(encode_put_request(key.as_bytes(), format!("{turn:0>100}").as_bytes())))
+            .body(Full::new(frame(&message)))
             .map_err(io::Error::other)?;
         let response = self.connection.send_request(request).await.map_err(io::Error::other)?;
         let refused = response.headers().get("grpc-status").is_some_and(|status| status != "0");
         let body = response.into_body().collect().await.map_err(io::Error::other)?;
         let failed =
             body.trailers().and_then(|trailers| trailers.get("grpc-status")).is_some_and(|status| status != "0");
-        if refused || failed { Err(io::Error::other("etcd refused a write")) } else { Ok(()) }
+        if refused || failed || body.to_bytes().len() < self.response_bytes_min {
+            return Err(io::Error::other(format!("{} failed or returned no value", self.uri)));
+        }
+        Ok(())
     }
 }
 
-/// Encodes an uncompressed `PutRequest`. The key is field 1 and the value is field 2.
-fn encode_put_request(key: &[u8], value: &[u8]) -> Bytes {
-    let mut message = Vec::with_capacity(key.len() + value.len() + 9);
-    for (tag, field) in [(0x0a, key), (0x12, value)] {
-        message.extend([tag, u8::try_from(field.len()).expect("fields are shorter than 128 bytes")]);
-        message.extend(field);
-    }
-    let mut framed = vec![0];
-    framed.extend(u32::try_from(message.len()).expect("messages are small").to_be_bytes());
-    framed.extend(message);
-    framed.into()
+/// Encodes a field of bytes. In a `PutRequest` or `RangeRequest`, the key is field 1. A value is field 2.
+fn encode_field(number: u8, text: &str) -> Vec<u8> {
+    let head = [(number << 3) | 2, u8::try_from(text.len()).expect("fields are shorter than 128 bytes")];
+    [&head[..], text.as_bytes()].concat()
+}
+
+fn encode_put(key: &str, turn: u64) -> Vec<u8> {
+    [encode_field(1, key), encode_field(2, &format!("{turn:0>VALUE_BYTES$}"))].concat()
+}
+
+/// Adds the prefix of an uncompressed message.
+fn frame(message: &[u8]) -> Bytes {
+    let length = u32::try_from(message.len()).expect("messages are small").to_be_bytes();
+    [&[0_u8][..], &length[..], message].concat().into()
 }
 
 /// Runs a write load in which each client cycles through its own `keys` keys.
@@ -87,16 +102,49 @@ fn encode_put_request(key: &[u8], value: &[u8]) -> Bytes {
 /// A client cannot connect, or etcd has exited. Request errors are reported in the outcome.
 pub fn run_etcd_write_load(plan: LoadPlan, target: &impl Target, keys: u64) -> io::Result<Outcome> {
     let address = target.api();
-    run(plan, target, |number| open(address, number, keys))
+    let encode = move |RequestSequence { client, turn }: RequestSequence| {
+        encode_put(&format!("bench/write/{client:03}/{:04}", turn % keys), turn)
+    };
+    run(plan, target, |number| open(address, number, ("Put", 0), encode))
 }
 
-async fn open(address: SocketAddr, number: usize, keys: u64) -> io::Result<Writer> {
+/// Writes `keys` keys, and then runs a load that reads them. Reads are linearizable unless `is_stale` is set.
+///
+/// # Errors
+/// A write fails, a client cannot connect, or etcd has exited. Errors of reads are reported in the outcome.
+pub fn run_etcd_read_load(plan: LoadPlan, target: &impl Target, keys: u64, is_stale: bool) -> io::Result<Outcome> {
+    let address = target.api();
+    Builder::new_current_thread().enable_all().build()?.block_on(async {
+        let encode = |sequence: RequestSequence| encode_put(&format!("bench/read/{:04}", sequence.turn), 0);
+        let mut writer = open(address, 0, ("Put", 0), encode).await?;
+        for turn in 0..keys {
+            writer.exchange(turn).await?;
+        }
+        Ok::<(), io::Error>(())
+    })?;
+    let encode = move |sequence: RequestSequence| {
+        let mut message = encode_field(1, &format!("bench/read/{:04}", sequence.pick_index_below(keys)));
+        if is_stale {
+            message.extend(SERIALIZABLE_FIELD);
+        }
+        message
+    };
+    run(plan, target, |number| open(address, number, ("Range", VALUE_BYTES), encode))
+}
+
+async fn open<E>(
+    address: SocketAddr,
+    number: usize,
+    (method, response_bytes_min): (&'static str, usize),
+    encode: E,
+) -> io::Result<GrpcClient<E>> {
     let stream = TcpStream::connect(address).await?;
     stream.set_nodelay(true)?;
     let (connection, driver) = handshake(TokioExecutor::new(), TokioIo::new(stream)).await.map_err(io::Error::other)?;
     // The task ends with the connection, and any error reaches the pending request.
     tokio::spawn(async move { drop(driver.await) });
-    Ok(Writer { number, keys, uri: format!("http://{address}/etcdserverpb.KV/Put"), connection })
+    let uri = format!("http://{address}/etcdserverpb.KV/{method}");
+    Ok(GrpcClient { number, uri, connection, response_bytes_min, encode })
 }
 
 #[cfg(test)]
@@ -105,6 +153,7 @@ mod tests {
 
     #[test]
     fn a_put_request_uses_grpc_framing() {
-        assert_eq!(&encode_put_request(b"k", b"vv")[..], [0, 0, 0, 0, 7, 0x0a, 1, b'k', 0x12, 2, b'v', b'v']);
+        let message = [encode_field(1, "k"), encode_field(2, "vv")].concat();
+        assert_eq!(&frame(&message)[..], [0, 0, 0, 0, 7, 0x0a, 1, b'k', 0x12, 2, b'v', b'v']);
     }
 }

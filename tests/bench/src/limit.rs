@@ -1,8 +1,8 @@
-//! Baselines that do the minimum possible work, to show how close an agent gets to this machine's limits.
+//! Programs that do the minimum possible work, to show how close an agent gets to this machine's limits.
 //!
-//! The baselines are a UDP echo server, a loop of small synced writes, and a plain hyper server. The hyper server
-//! returns a body the size of a small KV response, and wakes blocked watchers with a broadcast. The servers run as
-//! separate processes of this binary, so that their CPU time is measured like an agent's.
+//! They are a UDP echo server, a loop of small synced writes, and a plain hyper server. The hyper server returns a body
+//! the size of a small KV response, wakes blocked watchers with a broadcast, and syncs concurrent writes together. The
+//! servers run as separate processes of this binary, so that their CPU time is measured like an agent's.
 
 use std::convert::Infallible;
 use std::fs::File;
@@ -10,23 +10,44 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::num::NonZero;
 use std::os::unix::fs::FileExt;
+use std::sync::LazyLock;
 use std::thread;
-use std::time::Duration;
 
 use http_body_util::{BodyExt, Full};
 use hyper::body::{Bytes, Incoming};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
-use hyper::{Method, Request, Response};
+use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpListener;
-use tokio::sync::watch;
-use tokio::time::Instant;
+use tokio::sync::{mpsc, oneshot, watch};
 
+use crate::load::{Client, LoadPlan, Outcome, run};
+use crate::subject::{Target, data_folder};
 use crate::wire;
 
 /// A body as long as the JSON for a key with a 100-byte value.
 const RESPONSE_BODY: &[u8] = &[b'h'; 250];
+
+/// The prefix of the paths whose writes are durable.
+const DURABLE_PATH_PREFIX: &str = "/v1/kv/bench/write/";
+
+const RECORD_BYTES: usize = 256;
+const LOG_RECORDS: usize = 4096;
+const RECORDS_PER_SYNC_MAX: usize = 256;
+
+/// The file for synced writes. It is preallocated, so that a sync flushes only data.
+static LOG: LazyLock<io::Result<File>> = LazyLock::new(|| {
+    let file = tempfile::tempfile_in(data_folder()?)?;
+    for number in 0..LOG_RECORDS + RECORDS_PER_SYNC_MAX {
+        file.write_all_at(&[0; RECORD_BYTES], (number * RECORD_BYTES) as u64)?;
+    }
+    file.sync_all()?;
+    Ok(file)
+});
+
+/// The writes that wait for a sync.
+type WriteQueue = mpsc::Sender<oneshot::Sender<()>>;
 
 /// Runs the HTTP and UDP echo servers until the process is killed.
 ///
@@ -35,7 +56,7 @@ const RESPONSE_BODY: &[u8] = &[b'h'; 250];
 pub fn serve(address: Ipv4Addr) -> io::Result<()> {
     start_udp_echo_threads((address, 8600).into())?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-    runtime.block_on(serve_baseline_http(wire::api_address(address)))
+    runtime.block_on(serve_http(wire::api_address(address), start_sync_thread()))
 }
 
 /// Starts one echo thread per core, all on the same socket.
@@ -54,56 +75,82 @@ fn start_udp_echo_threads(address: SocketAddr) -> io::Result<()> {
     Ok(())
 }
 
-async fn serve_baseline_http(address: SocketAddr) -> io::Result<()> {
+/// Starts the thread that makes all waiting writes durable with one sync. After an error, all writes fail.
+fn start_sync_thread() -> WriteQueue {
+    let (queue, mut waiting) = mpsc::channel::<oneshot::Sender<()>>(RECORDS_PER_SYNC_MAX);
+    thread::spawn(move || {
+        let (mut batch, mut position) = (Vec::new(), 0);
+        while waiting.blocking_recv_many(&mut batch, RECORDS_PER_SYNC_MAX) > 0
+            && write_and_sync(position, batch.len()).is_ok()
+        {
+            position += batch.len();
+            // The client may be gone.
+            batch.drain(..).for_each(|synced| _ = synced.send(()));
+        }
+    });
+    queue
+}
+
+async fn serve_http(address: SocketAddr, writes: WriteQueue) -> io::Result<()> {
     let listener = TcpListener::bind(address).await?;
     let changes = watch::Sender::new(1_u64);
     loop {
         let (stream, _) = listener.accept().await?;
         stream.set_nodelay(true)?;
-        let changes = changes.clone();
-        let service = service_fn(move |request| answer(request, changes.clone()));
+        let (changes, writes) = (changes.clone(), writes.clone());
+        let service = service_fn(move |request| answer(request, changes.clone(), writes.clone()));
         tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), service));
     }
 }
 
 /// Handles a request. A PUT signals a change, a GET with an index waits for the next change, and other requests return
 /// immediately.
-async fn answer(request: Request<Incoming>, changes: watch::Sender<u64>) -> Result<Response<Full<Bytes>>, Infallible> {
+async fn answer(
+    request: Request<Incoming>,
+    changes: watch::Sender<u64>,
+    writes: WriteQueue,
+) -> Result<Response<Full<Bytes>>, Infallible> {
     let mut seen = changes.subscribe();
-    let mut body = RESPONSE_BODY;
+    let (mut status, mut body) = (StatusCode::OK, RESPONSE_BODY);
     if request.method() == Method::PUT {
         changes.send_modify(|index| *index += 1);
+        let is_durable = request.uri().path().starts_with(DURABLE_PATH_PREFIX);
         // The request body must be drained, but its contents do not matter.
         let _ = request.into_body().collect().await;
         body = b"true";
+        let (synced, wait_for_sync) = oneshot::channel();
+        if is_durable && (writes.send(synced).await.is_err() || wait_for_sync.await.is_err()) {
+            status = StatusCode::INTERNAL_SERVER_ERROR;
+        }
     } else if request.uri().query().is_some_and(|query| query.contains("index=")) {
         // The sender lives as long as this function.
         let _ = seen.changed().await;
     }
     let mut response = Response::new(Full::new(Bytes::from_static(body)));
+    *response.status_mut() = status;
     response.headers_mut().insert("x-consul-index", (*seen.borrow()).into());
     Ok(response)
 }
 
-/// Measures how many small, individually synced writes the disk completes per second. The file is preallocated, so that
-/// a sync flushes only data.
+fn write_and_sync(position: usize, records: usize) -> io::Result<()> {
+    let file = LOG.as_ref().map_err(|error| io::Error::other(format!("could not create the log: {error}")))?;
+    file.write_all_at(&vec![b's'; records * RECORD_BYTES], (position % LOG_RECORDS * RECORD_BYTES) as u64)?;
+    file.sync_data()
+}
+
+/// A client that writes to the disk itself.
+struct SyncLoop;
+
+impl Client for SyncLoop {
+    async fn exchange(&mut self, turn: u64) -> io::Result<()> {
+        write_and_sync(turn as usize, 1)
+    }
+}
+
+/// Runs a loop of small, individually synced writes in this process. `target` gets no requests.
 ///
 /// # Errors
-/// A file operation failed.
-pub fn measure_disk_syncs_per_second(length: Duration) -> io::Result<f64> {
-    const PREALLOCATED_RECORDS: u64 = 4096;
-    let record = [b's'; 256];
-    let file: File = tempfile::tempfile_in(crate::subject::data_folder()?)?;
-    for number in 0..PREALLOCATED_RECORDS {
-        file.write_all_at(&record, number * record.len() as u64)?;
-    }
-    file.sync_all()?;
-    let begun = Instant::now();
-    let mut syncs = 0;
-    while begun.elapsed() < length {
-        file.write_all_at(&record, syncs % PREALLOCATED_RECORDS * record.len() as u64)?;
-        file.sync_data()?;
-        syncs += 1;
-    }
-    Ok(syncs as f64 / begun.elapsed().as_secs_f64())
+/// The file cannot be written, or the target has exited.
+pub fn run_sync_loop(plan: LoadPlan, target: &impl Target) -> io::Result<Outcome> {
+    run(plan, target, |_| async { write_and_sync(0, 1).map(|()| SyncLoop) })
 }

@@ -1,9 +1,9 @@
-//! Benchmarks lictor against the real Consul and against minimal baselines for this machine.
+//! Benchmarks lictor against the real Consul, etcd, an earlier lictor (the "baseline") and the limits of this machine.
 //!
 //! Runs the benchmarks ("parts") named on the command line. Each runs for several rounds, alternating between the
 //! agents, with a fresh process and data directory for every run ("turn"). Prints a table for each part, and finally
-//! the performance targets that were met and missed. Start with this crate's README.md, then read `parts/`, which has
-//! one file per part.
+//! the performance targets that were met and missed, and the regressions. Start with this crate's README.md, then read
+//! `parts/`, which has one file per part.
 
 mod caller;
 mod cluster;
@@ -17,8 +17,10 @@ mod load;
 mod options;
 mod parts;
 mod process;
+mod regressions;
 mod relay;
 mod report;
+mod scaling;
 mod subject;
 mod targets;
 mod wire;
@@ -40,7 +42,7 @@ use crate::report::{Figure, Report};
 fn main() -> ExitCode {
     let mut arguments = env::args().skip(1).peekable();
     let result = if arguments.next_if_eq("serve-limit").is_some() {
-        serve_baseline(arguments.next())
+        serve_limit(arguments.next())
     } else if arguments.next_if_eq("serve-sites").is_some() {
         parts::fleet::serve_sites(arguments)
     } else {
@@ -48,7 +50,7 @@ fn main() -> ExitCode {
             Ok((options, parts)) => run_parts_and_report(&options, &parts),
             Err(error) => {
                 eprintln!("{error}\n{USAGE}");
-                PARTS.iter().for_each(|part| eprintln!("  {:12} {}", part.name, part.about));
+                PARTS.iter().for_each(|part| eprintln!("  {:14} {}", part.name, part.about));
                 return ExitCode::from(2);
             }
         }
@@ -63,8 +65,8 @@ fn main() -> ExitCode {
     }
 }
 
-/// Runs the baseline server process.
-fn serve_baseline(address: Option<String>) -> io::Result<bool> {
+/// Runs the server that shows the limit of this machine.
+fn serve_limit(address: Option<String>) -> io::Result<bool> {
     let address: Option<Ipv4Addr> = address.and_then(|text| text.parse().ok());
     limit::serve(address.ok_or_else(|| io::Error::other("serve-limit needs an address"))?)?;
     Ok(true)
@@ -81,58 +83,67 @@ fn select_parts(options: Options) -> Result<(Options, Vec<&'static Part>), Strin
         };
         if found.is_empty() { Err(format!("no part is called {name:?}")) } else { Ok(found) }
     };
-    let parts = if options.parts.is_empty() {
+    let mut parts: Vec<&Part> = if options.parts.is_empty() && !options.is_release {
         PARTS.iter().filter(|part| !part.long).collect()
     } else {
         options.parts.iter().map(find).collect::<Result<Vec<_>, _>>()?.concat()
     };
+    if options.is_release {
+        parts.retain(|part| !targets::is_release_part(part.name));
+        parts.extend(PARTS.iter().filter(|part| targets::is_release_part(part.name)));
+    }
     Ok((options, parts))
 }
 
+/// Runs the parts, and prints all tables. A failed turn does not stop the others, but fails the run at its end.
 fn run_parts_and_report(options: &Options, parts: &[&Part]) -> io::Result<bool> {
     process::raise_open_file_limit()?;
-    let mut report = Report::default();
-    let mut printed = 0;
+    let (mut report, mut printed, mut failures) = (Report::default(), 0, Vec::new());
     for part in parts {
-        println!("\n## {}: {}", part.name, part.about);
-        let begun = Instant::now();
-        run_part_rounds(options, part, &mut report)?;
-        printed = report.print_from(printed);
-        println!("\n({} s)", begun.elapsed().as_secs());
+        let sizes: Vec<Option<usize>> =
+            if part.per_fleet_size { options.fleet_sizes.iter().copied().map(Some).collect() } else { vec![None] };
+        for sites in sizes {
+            println!("\n## {}: {}", part.name, part.about);
+            let begun = Instant::now();
+            for (kind, figures) in run_part_rounds(&Options { sites: sites.unwrap_or(0), ..options.clone() }, part) {
+                match figures {
+                    Ok(figures) => figures.into_iter().for_each(|figure| report.add(kind, sites, figure)),
+                    Err(error) => failures.push(format!("{}, {kind:?}: {error}", part.name)),
+                }
+            }
+            printed = report.print_from(printed);
+            println!("\n({} s)", begun.elapsed().as_secs());
+        }
     }
-    Ok(targets::print(&report))
+    let names: Vec<&str> = parts.iter().map(|part| part.name).collect();
+    let passed =
+        [scaling::print(&report), targets::print(&report, &names, options.is_release), regressions::print(&report)];
+    match failures.is_empty() {
+        true => Ok(!passed.contains(&false)),
+        false => Err(io::Error::other(format!("the tables lack these failed turns:\n{}", failures.join("\n")))),
+    }
 }
 
-/// Runs all rounds of one part. Any failure aborts the benchmark, because a partial comparison is useless.
-fn run_part_rounds(options: &Options, part: &Part, report: &mut Report) -> io::Result<()> {
-    let rounds = if part.long { 1 } else { options.rounds };
-    let wanted = |kind: &&SystemKind| options.only.is_none_or(|only| only == **kind);
-    let mut turns: Vec<SystemKind> = Vec::new();
-    for _ in 0..rounds {
-        turns.extend(part.kinds.iter().filter(wanted));
+/// Runs all rounds of one part, and returns the result of each turn.
+fn run_part_rounds(options: &Options, part: &Part) -> Vec<(SystemKind, io::Result<Vec<Figure>>)> {
+    let rounds = if part.long { options.long_rounds } else { options.rounds };
+    let kinds = [SystemKind::Lictor, SystemKind::Baseline].into_iter().chain(part.peers.iter().copied());
+    let round: Vec<(SystemKind, Options)> =
+        kinds.filter_map(|kind| Some((kind, options.for_system(kind, part.build)?))).collect();
+    let turns: Vec<&(SystemKind, Options)> = (0..rounds).flat_map(|_| &round).collect();
+    let relay = Arc::new(LoadInterleaver::of(if part.together { turns.len() } else { 1 }));
+    let run_turn = |kind: SystemKind, options: &Options| {
+        let options = Options { relay: Arc::clone(&relay), ..options.clone() };
+        (part.turn)(&options, kind.as_seen_by_parts()).inspect_err(|error| eprintln!("{kind:?} failed: {error}"))
+    };
+    if !part.together {
+        return turns.into_iter().map(|(kind, options)| (*kind, run_turn(*kind, options))).collect();
     }
-    let options = Options {
-        relay: Arc::new(LoadInterleaver::of(if part.together { turns.len() } else { 1 })),
-        ..options.clone()
-    };
-    let turn = |kind| {
-        let figures = (part.turn)(&options, kind);
-        figures.map_err(|error| io::Error::other(format!("{}, {kind:?}: {error}", part.name)))
-    };
-    let done: Vec<(SystemKind, io::Result<Vec<Figure>>)> = if part.together {
-        thread::scope(|scope| {
-            let turn = &turn;
-            let running: Vec<_> = turns.into_iter().map(|kind| (kind, scope.spawn(move || turn(kind)))).collect();
-            let join = |(kind, thread): (SystemKind, thread::ScopedJoinHandle<'_, _>)| {
-                (kind, thread.join().unwrap_or_else(|_| Err(io::Error::other("a turn panicked"))))
-            };
-            running.into_iter().map(join).collect()
-        })
-    } else {
-        turns.into_iter().map(|kind| (kind, turn(kind))).collect()
-    };
-    for (kind, figures) in done {
-        figures?.into_iter().for_each(|figure| report.add(kind, figure));
-    }
-    Ok(())
+    thread::scope(|scope| {
+        let run_turn = &run_turn;
+        let running: Vec<_> =
+            turns.into_iter().map(|(kind, options)| (*kind, scope.spawn(move || run_turn(*kind, options)))).collect();
+        let panicked = |_| Err(io::Error::other("a turn panicked"));
+        running.into_iter().map(|(kind, thread)| (kind, thread.join().unwrap_or_else(panicked))).collect()
+    })
 }

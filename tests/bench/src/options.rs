@@ -1,19 +1,30 @@
 //! The command-line options and the paths of the binaries under test.
 
 use std::env;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::relay::LoadInterleaver;
 
 /// The usage text, printed for invalid arguments.
-pub const USAGE: &str = "usage: bench [--rounds N] [--seconds N] [--soak-seconds N] [--followers N] [--sites N]
-             [--nodes N] [--agents N] [--only lictor|consul] [PART...]
-  LICTOR=path   the agent built from this tree (default: beside this binary)
-  CONSUL=path   the real Consul 1.8.7 (default: where tests/real/get-consul puts it)
-  ETCD=path     etcd 3.5 (default: where `tests/real/get-consul --etcd` puts it)
-parts:";
+pub const USAGE: &str = "usage: bench [--rounds N] [--long-rounds N] [--seconds N] [--soak-seconds N] [--followers N]
+             [--sites N[,N...]] [--nodes N] [--agents N] [--only lictor|consul] [release] [PART...]
+  LICTOR=path     the agent built from this tree (default: beside this binary)
+  EDGE=path       its `edge` binary for this machine
+  ARM_EDGE=path   its `edge` binary for aarch64
+  BASELINE=path   an earlier lictor to compare with; also BASELINE_EDGE and BASELINE_ARM_EDGE
+  CONSUL=path     the real Consul 1.8.7 (default: where tests/real/get-consul puts it)
+  ETCD=path       etcd 3.5 (default: where `tests/real/get-consul --etcd` puts it)
+`release` selects the parts of the release targets. Parts:";
+
+/// The name of the group of parts that measure the release targets.
+const RELEASE_GROUP: &str = "release";
+
+/// The default number of sites.
+pub const SITES_DEFAULT: usize = 5_000;
+/// The number of sites that the release targets require.
+pub const SITES_FOR_RELEASE: usize = 20_000;
 
 /// The minimum for `--nodes`. With fewer nodes, the small catalog would have too few instances for a full DNS answer.
 const NODES_MIN: u64 = 100;
@@ -23,25 +34,49 @@ const NODES_MIN: u64 = 100;
 pub enum SystemKind {
     /// The agent built from this tree.
     Lictor,
+    /// An earlier lictor. A part sees it as [`SystemKind::Lictor`] with another binary.
+    Baseline,
     /// The real Consul 1.8.7.
     Consul,
-    /// A minimal baseline for this machine: a hyper server, a UDP echo server or an fsync loop.
+    /// The limit of this machine: a hyper server, a UDP echo server or an fsync loop.
     Limit,
     /// etcd 3.5, for the operations that are comparable.
     Etcd,
 }
 
+impl SystemKind {
+    /// Maps the baseline to lictor, so that a part treats both alike.
+    pub fn as_seen_by_parts(self) -> SystemKind {
+        if self == SystemKind::Baseline { SystemKind::Lictor } else { self }
+    }
+}
+
+/// The build of lictor that a part measures.
+#[derive(Clone, Copy, Debug)]
+pub enum Build {
+    /// The `full` binary.
+    Full,
+    /// The `edge` binary for this machine.
+    Edge,
+    /// The `edge` binary for aarch64.
+    ArmEdge,
+}
+
 /// The benchmark options.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The path of the agent built from this tree.
+    /// The path of the lictor binary that the current turn measures.
     pub lictor: PathBuf,
+    /// Whether that binary is the baseline, which may lack newer features.
+    pub is_baseline: bool,
     /// The path of the real Consul.
     pub consul: PathBuf,
     /// The path of etcd.
     pub etcd: PathBuf,
     /// The number of runs of each part against each system.
     pub rounds: usize,
+    /// The same for the long-running parts.
+    pub long_rounds: usize,
     /// The duration of the measurement, after the warm-up.
     pub length: Duration,
     /// The duration of the warm-up.
@@ -50,15 +85,19 @@ pub struct Options {
     pub soak: Duration,
     /// The number of connections that watch a prefix.
     pub followers: usize,
-    /// The number of sites that connect to the hub.
+    /// The number of sites that connect to the hub in the current turn.
     pub sites: usize,
+    /// The numbers of sites at which the fleet parts run.
+    pub fleet_sizes: Vec<usize>,
     /// The number of nodes in the large catalog of the churn benchmarks.
     pub nodes: u64,
     /// The number of client agents that watch a deployment.
     pub agents: usize,
-    /// Restricts the run to this agent, without baselines.
+    /// Restricts the run to this agent. The baseline counts as lictor.
     pub only: Option<SystemKind>,
-    /// The names of the parts to run. If empty, all parts that are not long-running are run.
+    /// Whether the parts of the release targets run.
+    pub is_release: bool,
+    /// The names of other parts to run.
     pub parts: Vec<String>,
     /// The coordinator of interleaved loads.
     pub relay: Arc<LoadInterleaver>,
@@ -76,18 +115,43 @@ impl Options {
             let mut value = || arguments.next().ok_or(format!("{argument} needs a value"));
             match argument.as_str() {
                 "--rounds" => options.rounds = parse_positive_integer(&value()?)? as usize,
+                "--long-rounds" => options.long_rounds = parse_positive_integer(&value()?)? as usize,
                 "--seconds" => options.length = Duration::from_secs(parse_positive_integer(&value()?)?),
                 "--soak-seconds" => options.soak = Duration::from_secs(parse_positive_integer(&value()?)?),
                 "--followers" => options.followers = parse_positive_integer(&value()?)? as usize,
-                "--sites" => options.sites = parse_positive_integer(&value()?)? as usize,
+                "--sites" => options.fleet_sizes = parse_fleet_sizes(&value()?)?,
                 "--nodes" => options.nodes = parse_positive_integer(&value()?)?.max(NODES_MIN),
                 "--agents" => options.agents = parse_positive_integer(&value()?)? as usize,
                 "--only" => options.only = Some(parse_system_kind(&value()?)?),
                 flag if flag.starts_with('-') => return Err(format!("unknown flag {flag}")),
+                RELEASE_GROUP => options.is_release = true,
                 name => options.parts.push(name.to_owned()),
             }
         }
+        if options.fleet_sizes.is_empty() {
+            options.fleet_sizes.push(if options.is_release { SITES_FOR_RELEASE } else { SITES_DEFAULT });
+        }
         Ok(options)
+    }
+
+    /// Returns the options for a turn of one system, or `None` if that system is excluded or has no binary.
+    pub fn for_system(&self, kind: SystemKind, build: Build) -> Option<Options> {
+        let is_baseline = kind == SystemKind::Baseline;
+        if self.only.is_some_and(|only| only != kind.as_seen_by_parts()) {
+            return None;
+        }
+        let path_in = |variable: &str| env::var_os(variable).filter(|path| !path.is_empty()).map(PathBuf::from);
+        let lictor = match (kind, build) {
+            (SystemKind::Lictor, Build::Edge) => path_in("EDGE")?,
+            (SystemKind::Lictor, Build::ArmEdge) => path_in("ARM_EDGE")?,
+            (SystemKind::Baseline, Build::Full) => path_in("BASELINE")?,
+            (SystemKind::Baseline, Build::Edge) => path_in("BASELINE_EDGE")?,
+            (SystemKind::Baseline, Build::ArmEdge) => path_in("BASELINE_ARM_EDGE")?,
+            (SystemKind::Consul, _) if is_absent(&self.consul) => return None,
+            (SystemKind::Etcd, _) if is_absent(&self.etcd) => return None,
+            (SystemKind::Lictor | SystemKind::Consul | SystemKind::Etcd | SystemKind::Limit, _) => self.lictor.clone(),
+        };
+        Some(Options { lictor, is_baseline, ..self.clone() })
     }
 
     fn defaults() -> Result<Options, String> {
@@ -101,19 +165,32 @@ impl Options {
             lictor: env::var_os("LICTOR").map_or(own.with_file_name("lictor"), PathBuf::from),
             consul: env::var_os("CONSUL").map_or_else(|| cache("consul/usr/bin/consul"), PathBuf::from),
             etcd: env::var_os("ETCD").map_or_else(|| cache("etcd-server/usr/bin/etcd"), PathBuf::from),
+            is_baseline: false,
             rounds: 3,
+            long_rounds: 1,
             length: Duration::from_secs(3),
             warm_up: Duration::from_secs(1),
             soak: Duration::from_secs(600),
             followers: 10_000,
-            sites: 5_000,
+            sites: SITES_DEFAULT,
+            fleet_sizes: Vec::new(),
             nodes: 5_000,
             agents: 50,
             only: None,
+            is_release: false,
             parts: Vec::new(),
             relay: Arc::new(LoadInterleaver::of(1)),
         })
     }
+}
+
+/// Whether a binary is known to be missing. A bare name is left to the search path.
+fn is_absent(binary: &Path) -> bool {
+    binary.components().count() != 1 && !binary.exists()
+}
+
+fn parse_fleet_sizes(text: &str) -> Result<Vec<usize>, String> {
+    text.split(',').map(|size| parse_positive_integer(size).map(|size| size as usize)).collect()
 }
 
 fn parse_positive_integer(text: &str) -> Result<u64, String> {

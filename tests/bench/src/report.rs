@@ -74,11 +74,47 @@ pub fn bytes_to_mib(size_bytes: u64) -> f64 {
     size_bytes as f64 / f64::from(1 << 20)
 }
 
+/// The measurements of one figure.
 #[derive(Debug)]
-struct Row {
-    line: &'static str,
-    metric: Metric,
+pub struct Row {
+    /// The scenario.
+    pub line: &'static str,
+    /// The measured quantity.
+    pub metric: Metric,
+    /// The size of the fleet, if the part has one.
+    pub sites: Option<usize>,
     values: BTreeMap<SystemKind, Vec<f64>>,
+}
+
+impl Row {
+    /// The line with the size of its fleet.
+    pub fn label(&self) -> String {
+        self.sites.map_or(self.line.to_owned(), |sites| format!("{} ({sites} sites)", self.line))
+    }
+
+    /// The value of each round, or `None` if the system was not measured.
+    pub fn values(&self, kind: SystemKind) -> Option<&[f64]> {
+        self.values.get(&kind).map(Vec::as_slice)
+    }
+
+    /// The median across rounds.
+    pub fn median(&self, kind: SystemKind) -> Option<f64> {
+        self.values(kind).map(median)
+    }
+
+    /// The table cell with the median and the range.
+    pub fn cell(&self, kind: SystemKind) -> String {
+        self.values(kind).map_or("–".to_owned(), format_median_and_range)
+    }
+
+    /// The table cell with lictor's median, divided by that of another system.
+    pub fn ratio_cell(&self, other: SystemKind) -> String {
+        match (self.median(SystemKind::Lictor), self.median(other)) {
+            (Some(ours), Some(theirs)) if theirs > 0.0 && ours < theirs / 10.0 => format!("{:.3}", ours / theirs),
+            (Some(ours), Some(theirs)) if theirs > 0.0 => format!("{:.2}", ours / theirs),
+            _ => "–".to_owned(),
+        }
+    }
 }
 
 /// All measurements so far, in insertion order.
@@ -89,41 +125,60 @@ pub struct Report {
 
 impl Report {
     /// Adds a measurement from one round.
-    pub fn add(&mut self, kind: SystemKind, figure: Figure) {
+    pub fn add(&mut self, kind: SystemKind, sites: Option<usize>, figure: Figure) {
         let Figure { line, metric, value } = figure;
-        let known = self.rows.iter().position(|row| row.line == line && row.metric == metric);
+        let known = self.rows.iter().position(|row| (row.line, row.metric, row.sites) == (line, metric, sites));
         let at = known.unwrap_or_else(|| {
-            self.rows.push(Row { line, metric, values: BTreeMap::new() });
+            self.rows.push(Row { line, metric, sites, values: BTreeMap::new() });
             self.rows.len() - 1
         });
         self.rows[at].values.entry(kind).or_default().push(value);
     }
 
-    /// Returns the median across rounds, or `None` if there are no measurements.
-    pub fn median(&self, line: &str, metric: Metric, kind: SystemKind) -> Option<f64> {
-        let row = self.rows.iter().find(|row| row.line == line && row.metric == metric)?;
-        row.values.get(&kind).map(|values| median(values))
+    /// All rows.
+    pub fn rows(&self) -> &[Row] {
+        &self.rows
     }
 
-    /// Prints the rows from index `from` onward as a table. Returns the total number of rows.
+    /// Returns the row of a figure. Of several fleet sizes, it selects the largest.
+    pub fn row(&self, line: &str, metric: Metric) -> Option<&Row> {
+        self.rows.iter().filter(|row| row.line == line && row.metric == metric).max_by_key(|row| row.sites)
+    }
+
+    /// Prints the rows from index `from` onward as a table, with columns for the systems that were measured. Returns the
+    /// total number of rows.
     pub fn print_from(&self, from: usize) -> usize {
-        println!("\n| line | figure | lictor | Consul | lictor / Consul | limit or etcd |");
-        println!("|---|---|---|---|---|---|");
-        for row in &self.rows[from..] {
-            let cell = |kind| row.values.get(&kind).map_or("–".to_owned(), |values| format_median_and_range(values));
-            let median_of = |kind| row.values.get(&kind).map(|values| median(values));
-            let ratio = match (median_of(SystemKind::Lictor), median_of(SystemKind::Consul)) {
-                (Some(ours), Some(theirs)) if ours < theirs / 10.0 => format!("{:.3}", ours / theirs),
-                (Some(ours), Some(theirs)) if theirs > 0.0 => format!("{:.2}", ours / theirs),
-                _ => "–".to_owned(),
-            };
-            let other = if row.values.contains_key(&SystemKind::Etcd) { SystemKind::Etcd } else { SystemKind::Limit };
-            let [lictor, consul, limit] = [SystemKind::Lictor, SystemKind::Consul, other].map(cell);
+        let rows = &self.rows[from..];
+        let mut others = vec![
+            (SystemKind::Baseline, "baseline"),
+            (SystemKind::Consul, "Consul"),
+            (SystemKind::Etcd, "etcd"),
+            (SystemKind::Limit, "limit"),
+        ];
+        others.retain(|(kind, _)| rows.iter().any(|row| row.values(*kind).is_some()));
+        let names: String = others.iter().map(|(_, name)| format!(" | {name} | lictor / {name}")).collect();
+        let format_row = |row: &Row| {
             let Metric { name, unit } = row.metric;
-            println!("| {} | {name}, {unit} | {lictor} | {consul} | {ratio} | {limit} |", row.line);
-        }
+            let cells: String =
+                others.iter().map(|(kind, _)| format!(" | {} | {}", row.cell(*kind), row.ratio_cell(*kind))).collect();
+            format!("{} | {name}, {unit} | {}{cells}", row.label(), row.cell(SystemKind::Lictor))
+        };
+        print_table(&format!("line | figure | lictor{names}"), &rows.iter().map(format_row).collect::<Vec<_>>());
         self.rows.len()
     }
+}
+
+/// Prints a Markdown table, unless it has no rows. The header and the rows are cells with ` | ` between them.
+pub fn print_table(header: &str, rows: &[String]) {
+    if !rows.is_empty() {
+        println!("\n| {header} |\n|{}", "---|".repeat(header.split('|').count()));
+        rows.iter().for_each(|row| println!("| {row} |"));
+    }
+}
+
+/// Returns the least and the greatest value.
+pub fn range(values: &[f64]) -> (f64, f64) {
+    values.iter().fold((f64::INFINITY, f64::NEG_INFINITY), |(least, most), value| (least.min(*value), most.max(*value)))
 }
 
 /// Returns the median. For an even number of values, this is the mean of the middle two.
@@ -136,8 +191,7 @@ pub fn median(values: &[f64]) -> f64 {
 
 /// Formats the median, with the range if the values differ.
 fn format_median_and_range(values: &[f64]) -> String {
-    let least = values.iter().copied().fold(f64::INFINITY, f64::min);
-    let most = values.iter().copied().fold(f64::NEG_INFINITY, f64::max);
+    let (least, most) = range(values);
     if least == most {
         return format_number(least);
     }
@@ -181,9 +235,9 @@ mod tests {
     fn the_median_ignores_one_bad_round() {
         let mut report = Report::default();
         for value in [10.0, 11.0, 900.0] {
-            report.add(SystemKind::Lictor, Figure { line: "put", metric: RATE, value });
+            report.add(SystemKind::Lictor, None, Figure { line: "put", metric: RATE, value });
         }
-        assert_eq!(report.median("put", RATE, SystemKind::Lictor), Some(11.0));
-        assert_eq!(report.median("put", RATE, SystemKind::Consul), None);
+        let row = report.row("put", RATE).unwrap();
+        assert_eq!((row.median(SystemKind::Lictor), row.median(SystemKind::Consul)), (Some(11.0), None));
     }
 }

@@ -1,4 +1,4 @@
-//! A process under test: either an agent with its own data directory and loopback address, or a baseline server.
+//! A process under test: either an agent with its own data directory and loopback address, or the server of `limit.rs`.
 //!
 //! This module starts the process, waits until it is ready, reads its counters and stops it. Dropping the value kills
 //! the process through its handle. Other modules define the workloads.
@@ -37,7 +37,7 @@ pub enum Mode {
 pub enum Role {
     /// The server of a single-node cluster.
     Alone,
-    /// The only server of a federated datacenter, with its extra command-line arguments.
+    /// The only server of its datacenter, with extra command-line arguments.
     Site(Vec<String>),
     /// A server in a cluster, with the addresses of all its servers.
     Server(Vec<Ipv4Addr>),
@@ -162,6 +162,9 @@ impl ProcessUnderTest {
     /// # Errors
     /// The wait times out.
     pub fn wait_for_leadership(&mut self) -> io::Result<()> {
+        if self.kind == SystemKind::Etcd {
+            return self.wait_until("/health", |body| body.windows(6).any(|part| part == b"\"true\""));
+        }
         let leads = |body: &[u8]| body.len() > br#""""#.len();
         self.wait_until("/v1/status/leader", leads)
     }
@@ -315,7 +318,7 @@ fn build_launch_command(
 ) -> io::Result<Command> {
     let own;
     let binary = match kind {
-        SystemKind::Lictor => &options.lictor,
+        SystemKind::Lictor | SystemKind::Baseline => &options.lictor,
         SystemKind::Consul => &options.consul,
         SystemKind::Etcd => &options.etcd,
         SystemKind::Limit => {
@@ -328,7 +331,9 @@ fn build_launch_command(
     command.args(words);
     match kind {
         SystemKind::Limit => command.args(["serve-limit", &address.to_string()]),
-        SystemKind::Lictor | SystemKind::Consul => command.args(agent_arguments(mode, role, address, folder)?),
+        SystemKind::Lictor | SystemKind::Baseline | SystemKind::Consul => {
+            command.args(agent_arguments(mode, role, address, folder)?)
+        }
         SystemKind::Etcd => command.args(etcd::arguments(role, address, folder)),
     };
     Ok(command)

@@ -1,20 +1,23 @@
 //! lictor's performance targets for each report line, and whether this run met them.
 
-use crate::options::SystemKind;
+use crate::options::{SITES_DEFAULT, SITES_FOR_RELEASE, SystemKind};
 use crate::parts::churn::{deployment, edge, reads};
 use crate::parts::{
     backup, catalog, cluster, dns, failover, fleet, idle, key, mesh, mesh_http, ping, plugin, pool, register, restart,
-    script, sites, snapshot, soak, start, streams, template, tls, token, watch,
+    script, sites, size, snapshot, soak, start, streams, template, tls, token, watch,
 };
 use crate::report::{
-    ANONYMOUS_MEMORY, CPU_PER_REQUEST, CPU_PERCENT, DISK_USAGE, ERRORS, MEMORY_GROWTH, MEMORY_PER_ITEM, Metric, P50,
-    P99, RATE, RESIDENT_MEMORY, Report, TIME, TOTAL_WRITTEN, WORST_LATENCY, WRITTEN_PER_REQUEST, format_number,
+    ANONYMOUS_MEMORY, CONNECTION_COUNT, CPU_PER_REQUEST, CPU_PERCENT, DISK_USAGE, ERRORS, MEMORY_GROWTH,
+    MEMORY_PER_ITEM, Metric, P50, P99, RATE, RESIDENT_MEMORY, Report, TIME, TOTAL_WRITTEN, WORST_LATENCY,
+    WRITTEN_PER_REQUEST, format_number, print_table,
 };
 
 #[derive(Clone, Copy, Debug)]
 enum Bound {
     /// At least this multiple of Consul's result.
     Times(f64),
+    /// At least the first multiple of Consul's result, or the second multiple of the machine's limit.
+    TimesOrLimit(f64, f64),
     /// At least this multiple of etcd's result.
     TimesEtcd(f64),
     /// At least this multiple of lictor's result on another line.
@@ -25,15 +28,39 @@ enum Bound {
     Share(f64),
     /// A fixed upper limit, independent of the peer's result.
     AtMost(f64),
+    /// An upper limit for [`SITES_DEFAULT`] sites, which grows in proportion to a larger fleet.
+    PerDefaultFleet(f64),
+    /// At least this many sites. A run with a smaller fleet does not measure it.
+    Sites(usize),
 }
 
+/// The size of the aarch64 `edge` binary of version 0.7.0.
+const ARM_EDGE_MB_MAX: f64 = 15.596_840;
+
+/// The release targets, each after the name of the part that measures it.
+const RELEASE_TARGETS: &[(&str, &str, Metric, Bound)] = &[
+    ("get", key::KV_GET_LINE, RATE, Bound::TimesOrLimit(4.0, 0.85)),
+    ("lone-put", key::SINGLE_CLIENT_PUT_LINE, RATE, Bound::TimesOrLimit(3.0, 0.85)),
+    ("put", key::KV_PUT_LINE, RATE, Bound::Times(5.0)),
+    ("cluster-put", cluster::CLUSTER_PUT_LINE, RATE, Bound::Times(6.0)),
+    ("churn-deploy", deployment::DEPLOYMENT_LINE, P99, Bound::AtMost(100_000.0)),
+    ("churn-deploy", deployment::DEPLOYMENT_LINE, CPU_PER_REQUEST, Bound::Share(0.05)),
+    ("mesh-http", mesh_http::ROUTED_HTTP_LINE, RATE, Bound::TimesLine(1.0, mesh_http::HAPROXY_LINE)),
+    ("fleet-hub", fleet::IDLE_HUB_LINE, CONNECTION_COUNT, Bound::Sites(SITES_FOR_RELEASE)),
+    ("fleet-hub", fleet::IDLE_HUB_LINE, MEMORY_PER_ITEM, Bound::AtMost(30.0)),
+    ("fleet-failover", fleet::HUB_SERVER_LOSS_LINE, TIME, Bound::AtMost(45_000.0)),
+    ("fleet-hub", fleet::HUB_RESTART_LINE, TIME, Bound::AtMost(60_000.0)),
+    ("backup", backup::RESTORE_ONTO_EMPTY_LINE, backup::PEAK_MEMORY_OVERHEAD, Bound::AtMost(64.0)),
+    ("backup", backup::RESTORE_OVER_STATE_LINE, backup::PEAK_MEMORY_OVERHEAD, Bound::AtMost(64.0)),
+    ("edge-idle", idle::IDLE_EDGE_SERVER_LINE, idle::RESIDENT_MEGABYTES, Bound::AtMost(10.0)),
+    ("edge-size", size::ARM_EDGE_BINARY_LINE, size::FILE_SIZE, Bound::AtMost(ARM_EDGE_MB_MAX)),
+];
+
+/// The other targets.
 const TARGETS: &[(&str, Metric, Bound)] = &[
-    (key::KV_PUT_LINE, RATE, Bound::Times(3.0)),
-    (key::SINGLE_CLIENT_PUT_LINE, RATE, Bound::Times(2.5)),
     (key::SINGLE_CLIENT_PUT_LINE, WRITTEN_PER_REQUEST, Bound::Share(0.15)),
     (key::SINGLE_CLIENT_EDGE_PUT_LINE, RATE, Bound::Times(1.0)),
     (key::SINGLE_CLIENT_EDGE_PUT_LINE, WRITTEN_PER_REQUEST, Bound::Share(0.15)),
-    (key::KV_GET_LINE, RATE, Bound::Times(3.0)),
     (key::STALE_GET_LINE, RATE, Bound::Times(3.0)),
     (token::TOKEN_READS_LINE, RATE, Bound::Times(3.0)),
     (token::TOKEN_READS_LINE, CPU_PER_REQUEST, Bound::ShareOfLine(1.03, token::ACLS_DISABLED_LINE)),
@@ -52,8 +79,6 @@ const TARGETS: &[(&str, Metric, Bound)] = &[
     (reads::DNS_QUERY_LINES.large, CPU_PER_REQUEST, Bound::ShareOfLine(2.0, reads::DNS_QUERY_LINES.small)),
     (reads::CRITICAL_CHECKS_LINES.large, CPU_PER_REQUEST, Bound::ShareOfLine(2.0, reads::CRITICAL_CHECKS_LINES.small)),
     (reads::KEY_LIST_LINES.large, CPU_PER_REQUEST, Bound::ShareOfLine(2.0, reads::KEY_LIST_LINES.small)),
-    (deployment::DEPLOYMENT_LINE, P99, Bound::AtMost(100_000.0)),
-    (deployment::DEPLOYMENT_LINE, CPU_PER_REQUEST, Bound::Share(0.05)),
     (edge::EDGE_DNS_LINE, P99, Bound::AtMost(10_000.0)),
     (register::CATALOG_REGISTER_LINE, RATE, Bound::Times(4.0)),
     (dns::A_3_INSTANCES_LINE, RATE, Bound::Times(3.0)),
@@ -66,8 +91,6 @@ const TARGETS: &[(&str, Metric, Bound)] = &[
     (restart::RESTART_LINE, RESIDENT_MEMORY, Bound::Share(0.25)),
     (restart::RESTART_LINE, DISK_USAGE, Bound::Share(0.25)),
     (backup::SNAPSHOT_SAVE_LINE, backup::PEAK_MEMORY_OVERHEAD, Bound::AtMost(64.0)),
-    (backup::RESTORE_ONTO_EMPTY_LINE, backup::PEAK_MEMORY_OVERHEAD, Bound::AtMost(64.0)),
-    (backup::RESTORE_OVER_STATE_LINE, backup::PEAK_MEMORY_OVERHEAD, Bound::AtMost(64.0)),
     (snapshot::SNAPSHOT_SAVE_LINE, TIME, Bound::Share(0.1)),
     (snapshot::SNAPSHOT_RESTORE_LINE, TIME, Bound::Share(1.0 / 3.0)),
     (idle::IDLE_SERVER_LINE, RESIDENT_MEMORY, Bound::Share(1.0 / 3.0)),
@@ -83,7 +106,6 @@ const TARGETS: &[(&str, Metric, Bound)] = &[
     (watch::DELETE_ALL_WAKEUP_LINE, TIME, Bound::AtMost(150.0)),
     (streams::SUBSCRIBER_MEMORY_LINE, MEMORY_PER_ITEM, Bound::AtMost(16.0)),
     (streams::LAST_NOTIFIED_LINE, TIME, Bound::AtMost(150.0)),
-    (cluster::CLUSTER_PUT_LINE, RATE, Bound::Times(3.0)),
     (cluster::CLUSTER_PUT_LINE, RATE, Bound::TimesEtcd(2.0)),
     (cluster::SINGLE_CLIENT_CLUSTER_PUT_LINE, RATE, Bound::Times(2.5)),
     (tls::TLS_WRITES_LINE, RATE, Bound::Times(3.0)),
@@ -116,7 +138,6 @@ const TARGETS: &[(&str, Metric, Bound)] = &[
     (mesh::NEW_CONNECTIONS_LINE, RATE, Bound::Times(1.0)),
     (mesh::NEW_CONNECTIONS_LINE, CPU_PER_REQUEST, Bound::Share(0.5)),
     (mesh::SIDECAR_MEMORY_LINE, MEMORY_PER_ITEM, Bound::AtMost(512.0)),
-    (mesh_http::ROUTED_HTTP_LINE, RATE, Bound::TimesLine(0.8, mesh_http::HAPROXY_LINE)),
     (mesh_http::IDLE_PROXY_MEMORY_LINE, MEMORY_PER_ITEM, Bound::AtMost(1024.0)),
     (mesh_http::LARGE_DOWNLOAD_MEMORY_LINE, ANONYMOUS_MEMORY, Bound::AtMost(8.0)),
     (template::FIRST_RENDER_LINE, TIME, Bound::AtMost(2_000.0)),
@@ -126,97 +147,159 @@ const TARGETS: &[(&str, Metric, Bound)] = &[
     (sites::REMOTE_READ_LINE, P50, Bound::AtMost(204_000.0)),
     (sites::REMOTE_READ_LINE, P99, Bound::AtMost(500_000.0)),
     (sites::REMOTE_READ_LINE, P99, Bound::Share(1.0)),
-    (fleet::IDLE_HUB_LINE, RESIDENT_MEMORY, Bound::AtMost(400.0)),
-    (fleet::IDLE_HUB_LINE, CPU_PERCENT, Bound::AtMost(5.0)),
+    (fleet::IDLE_HUB_LINE, RESIDENT_MEMORY, Bound::PerDefaultFleet(400.0)),
+    (fleet::IDLE_HUB_LINE, CPU_PERCENT, Bound::PerDefaultFleet(5.0)),
     (fleet::IDLE_HUB_LINE, fleet::DROPPED_SITES, Bound::AtMost(0.0)),
-    (fleet::operate::FLEET_CHANGE_LINE, TIME, Bound::AtMost(5_000.0)),
+    (fleet::operate::FLEET_CHANGE_LINE, TIME, Bound::PerDefaultFleet(5_000.0)),
     (fleet::operate::FLEET_CHANGE_LINE, fleet::operate::WAN_BYTES, Bound::AtMost(3_072.0)),
-    (fleet::operate::FAILING_SITES_QUERY_LINE, TIME, Bound::AtMost(50.0)),
+    (fleet::operate::FAILING_SITES_QUERY_LINE, TIME, Bound::PerDefaultFleet(50.0)),
     (fleet::operate::FAILING_SITES_QUERY_LINE, fleet::operate::MESSAGES_TO_SITES, Bound::AtMost(0.0)),
-    (fleet::operate::FLEET_SUMMARY_LINE, TIME, Bound::AtMost(50.0)),
-    (fleet::operate::SITE_LIST_LINE, TIME, Bound::AtMost(50.0)),
-    (fleet::HUB_RESTART_LINE, TIME, Bound::AtMost(120_000.0)),
+    (fleet::operate::FLEET_SUMMARY_LINE, TIME, Bound::PerDefaultFleet(50.0)),
+    (fleet::operate::SITE_LIST_LINE, TIME, Bound::PerDefaultFleet(50.0)),
     (fleet::HUB_RESTART_LINE, fleet::FAILED_LOCAL_REQUESTS, Bound::AtMost(0.0)),
-    (fleet::HUB_RESTART_LINE, fleet::PEAK_RESIDENT_MEMORY, Bound::AtMost(400.0)),
-    (fleet::HUB_SERVER_LOSS_LINE, TIME, Bound::AtMost(60_000.0)),
+    (fleet::HUB_RESTART_LINE, fleet::PEAK_RESIDENT_MEMORY, Bound::PerDefaultFleet(400.0)),
     (fleet::HUB_SERVER_LOSS_LINE, fleet::DROPPED_SITES, Bound::AtMost(0.0)),
     (soak::SOAK_LINE, ERRORS, Bound::AtMost(0.0)),
     (soak::SOAK_LINE, WORST_LATENCY, Bound::AtMost(1000.0)),
     (soak::SOAK_LINE, MEMORY_GROWTH, Bound::AtMost(10.0)),
 ];
 
-/// Prints the targets that this run measured, if any, and returns whether all were met.
-pub fn print(report: &Report) -> bool {
-    let mut all = true;
-    let mut rows = Vec::new();
-    for (line, metric, bound) in TARGETS {
-        let ours = report.median(line, *metric, SystemKind::Lictor);
-        let theirs = match bound {
-            Bound::TimesEtcd(_) => report.median(line, *metric, SystemKind::Etcd),
-            Bound::TimesLine(_, other) | Bound::ShareOfLine(_, other) => {
-                report.median(other, *metric, SystemKind::Lictor)
-            }
-            Bound::Times(_) | Bound::Share(_) | Bound::AtMost(_) => report.median(line, *metric, SystemKind::Consul),
-        };
-        let Some((promise, measured, met)) = evaluate_target(*bound, *metric, ours, theirs) else { continue };
-        let verdict = if met { "met" } else { "NOT MET" };
-        rows.push(format!("| {line} | {} | {promise} | {measured} | {verdict} |", metric.name));
-        all &= met;
-    }
-    if !rows.is_empty() {
-        println!("\n## the least promised\n\n| line | figure | at least | measured | |\n|---|---|---|---|---|");
-        println!("{}", rows.join("\n"));
-    }
-    all
+/// Whether a part measures a release target.
+pub fn is_release_part(name: &str) -> bool {
+    RELEASE_TARGETS.iter().any(|(part, ..)| *part == name)
 }
 
-/// Returns a description of the target, the measurement and whether the target was met. Returns `None` if a required
-/// measurement is missing.
+/// Whether a figure has a target.
+pub fn has_target(line: &str, metric: Metric) -> bool {
+    RELEASE_TARGETS.iter().any(|target| (target.1, target.2) == (line, metric))
+        || TARGETS.iter().any(|target| (target.0, target.1) == (line, metric))
+}
+
+/// Prints the targets of the parts that ran. Returns false if a target was missed, or if `is_release` is set and a
+/// release target was not measured.
+pub fn print(report: &Report, parts: &[&str], is_release: bool) -> bool {
+    let is_measured = |line: &str, metric: Metric| report.row(line, metric).is_some();
+    let others = TARGETS.iter().copied().filter(|(line, metric, _)| is_measured(line, *metric));
+    let release = RELEASE_TARGETS.iter().filter(|target| parts.contains(&target.0));
+    let others = print_targets(report, "other targets", others);
+    let release = print_targets(report, "release targets", release.map(|target| (target.1, target.2, target.3)));
+    let is_incomplete = is_release && release.contains(&None);
+    !(is_incomplete || others.contains(&Some(false)) || release.contains(&Some(false)))
+}
+
+/// Prints one table, and returns whether each target was met. `None` stands for a missing measurement.
+fn print_targets(
+    report: &Report,
+    title: &str,
+    targets: impl Iterator<Item = (&'static str, Metric, Bound)>,
+) -> Vec<Option<bool>> {
+    let (mut rows, mut verdicts) = (Vec::new(), Vec::new());
+    for (line, metric, bound) in targets {
+        let [(baseline, _), (ours, is_met)] = [SystemKind::Baseline, SystemKind::Lictor]
+            .map(|kind| evaluate_target(report, (line, metric, bound), kind).unwrap_or(("–".to_owned(), None)));
+        let verdict = is_met.map_or("not measured", |is_met| if is_met { "met" } else { "NOT MET" });
+        let label = report.row(line, metric).map_or(line.to_owned(), |row| row.label());
+        let target = describe_bound(bound, metric.unit);
+        rows.push(format!("{label} | {} | {baseline} | {ours} | {target} | {verdict}", metric.name));
+        verdicts.push(is_met);
+    }
+    if !rows.is_empty() {
+        println!("\n## {title}");
+        print_table("line | figure | baseline | lictor | target | verdict", &rows);
+    }
+    verdicts
+}
+
+fn describe_bound(bound: Bound, unit: &str) -> String {
+    match bound {
+        Bound::Times(times) => format!("{times} times Consul"),
+        Bound::TimesOrLimit(times, share) => format!("{times} times Consul, or {share} of the limit"),
+        Bound::TimesEtcd(times) => format!("{times} times etcd"),
+        Bound::TimesLine(times, other) => format!("{times} times {other}"),
+        Bound::ShareOfLine(times, other) => format!("{times} times {other} or less"),
+        Bound::Share(share) => format!("{share:.2} of Consul's or less"),
+        Bound::AtMost(most) => format!("{} {unit} or less", format_number(most)),
+        Bound::PerDefaultFleet(most) => format!("{} {unit} or less per {SITES_DEFAULT} sites", format_number(most)),
+        Bound::Sites(sites) => format!("{sites} sites"),
+    }
+}
+
+/// Returns the result of lictor or the baseline in the terms of the target, and whether it meets the target. Either is
+/// `None` if a measurement that it needs is missing.
 fn evaluate_target(
-    bound: Bound,
-    metric: Metric,
-    ours: Option<f64>,
-    theirs: Option<f64>,
-) -> Option<(String, String, bool)> {
-    let ours = ours?;
+    report: &Report,
+    (line, metric, bound): (&str, Metric, Bound),
+    kind: SystemKind,
+) -> Option<(String, Option<bool>)> {
+    let row = report.row(line, metric)?;
+    let (value, sites) = (row.median(kind)?, row.sites.unwrap_or(0));
+    let times = |peer: SystemKind| row.median(peer).map(|theirs| value / theirs);
+    let times_line = |other: &str| report.row(other, metric)?.median(kind).map(|theirs| value / theirs);
+    let at_least = |ratio: f64, least: f64| (format!("{ratio:.2} times"), Some(ratio >= least));
+    let at_most = |ratio: f64, most: f64| (format!("{ratio:.3} times"), Some(ratio <= most));
     Some(match bound {
-        Bound::Times(times) => {
-            let ratio = ours / theirs?;
-            (format!("{times} times Consul"), format!("{ratio:.2} times"), ratio >= times)
+        Bound::Times(least) => at_least(times(SystemKind::Consul)?, least),
+        Bound::TimesOrLimit(least, share) => {
+            let ratios = [(times(SystemKind::Consul), least), (times(SystemKind::Limit), share)];
+            let [consul, limit] =
+                ratios.map(|(ratio, _)| ratio.map_or("–".to_owned(), |ratio| format!("{ratio:.2}")));
+            let is_met = ratios.iter().any(|(ratio, least)| ratio.is_some_and(|ratio| ratio >= *least));
+            let is_known = is_met || ratios.iter().all(|(ratio, _)| ratio.is_some());
+            (format!("{consul} times; {limit} of the limit"), is_known.then_some(is_met))
         }
-        Bound::TimesEtcd(times) => {
-            let ratio = ours / theirs?;
-            (format!("{times} times etcd"), format!("{ratio:.2} times"), ratio >= times)
+        Bound::TimesEtcd(least) => at_least(times(SystemKind::Etcd)?, least),
+        Bound::TimesLine(least, other) => at_least(times_line(other)?, least),
+        Bound::ShareOfLine(most, other) => at_most(times_line(other)?, most),
+        Bound::Share(most) => at_most(times(SystemKind::Consul)?, most),
+        Bound::AtMost(most) => (format_number(value), Some(value <= most)),
+        Bound::PerDefaultFleet(most) => {
+            let scaled = value * SITES_DEFAULT as f64 / sites.max(SITES_DEFAULT) as f64;
+            (format_number(scaled), Some(scaled <= most))
         }
-        Bound::TimesLine(times, other) => {
-            let ratio = ours / theirs?;
-            (format!("{times} times {other}"), format!("{ratio:.2} times"), ratio >= times)
-        }
-        Bound::ShareOfLine(times, other) => {
-            let ratio = ours / theirs?;
-            (format!("{times} times {other} or less"), format!("{ratio:.3} times"), ratio <= times)
-        }
-        Bound::Share(share) => {
-            let ratio = ours / theirs?;
-            (format!("{share:.2} of Consul's or less"), format!("{ratio:.3}"), ratio <= share)
-        }
-        Bound::AtMost(most) => {
-            (format!("{} {} or less", format_number(most), metric.unit), format_number(ours), ours <= most)
-        }
+        Bound::Sites(least) => (format_number(value), (sites >= least).then_some(value >= least as f64)),
     })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::parts::PARTS;
+    use crate::report::Figure;
 
     #[test]
     fn a_performance_target_is_evaluated_against_its_reference_measurement() {
-        let met = |bound, ours, theirs| evaluate_target(bound, RATE, Some(ours), theirs).map(|(_, _, met)| met);
-        assert_eq!(met(Bound::Times(3.0), 30.0, Some(10.0)), Some(true));
-        assert_eq!(met(Bound::Times(3.0), 29.0, Some(10.0)), Some(false));
-        assert_eq!(met(Bound::Share(0.25), 2.5, Some(10.0)), Some(true));
-        assert_eq!(met(Bound::AtMost(25.0), 26.0, None), Some(false));
-        assert_eq!(met(Bound::Times(3.0), 30.0, None), None, "Consul was not measured");
+        let (consul, limit) = ((SystemKind::Consul, 10.0), (SystemKind::Limit, 40.0));
+        assert_eq!(is_met(Bound::Times(3.0), 30.0, &[consul]), Some(true));
+        assert_eq!(is_met(Bound::Times(3.0), 29.0, &[consul]), Some(false));
+        assert_eq!(is_met(Bound::Share(0.25), 2.5, &[consul]), Some(true));
+        assert_eq!(is_met(Bound::AtMost(25.0), 26.0, &[]), Some(false));
+        assert_eq!(is_met(Bound::Times(3.0), 30.0, &[]), None, "Consul was not measured");
+        assert_eq!(is_met(Bound::TimesOrLimit(4.0, 0.85), 35.0, &[consul, limit]), Some(true));
+        assert_eq!(is_met(Bound::TimesOrLimit(4.0, 0.85), 30.0, &[consul, limit]), Some(false));
+        assert_eq!(is_met(Bound::TimesOrLimit(4.0, 0.85), 30.0, &[limit]), None, "Consul might decide it");
+        assert_eq!(is_met(Bound::PerDefaultFleet(50.0), 100.0, &[]), Some(true));
+        assert_eq!(is_met(Bound::Sites(20_000), 10_000.0, &[]), None, "the fleet was too small");
+    }
+
+    #[test]
+    fn a_release_run_fails_if_a_target_was_not_measured() {
+        assert!(!print(&Report::default(), &["edge-size"], true));
+        assert!(print(&Report::default(), &["edge-size"], false));
+    }
+
+    #[test]
+    fn every_release_target_names_a_part() {
+        for (name, ..) in RELEASE_TARGETS {
+            assert!(PARTS.iter().any(|part| part.name == *name), "{name}");
+        }
+    }
+
+    /// Evaluates a target for a run with 10,000 sites.
+    fn is_met(bound: Bound, ours: f64, peers: &[(SystemKind, f64)]) -> Option<bool> {
+        let mut report = Report::default();
+        for &(kind, value) in peers.iter().chain(&[(SystemKind::Lictor, ours)]) {
+            report.add(kind, Some(10_000), Figure { line: "put", metric: RATE, value });
+        }
+        evaluate_target(&report, ("put", RATE, bound), SystemKind::Lictor)?.1
     }
 }

@@ -12,7 +12,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 /// The maximum size of a response.
-const RESPONSE_BYTES_MAX: usize = 64 << 20;
+const RESPONSE_BYTES_MAX: usize = 256 << 20;
 /// The maximum size of a response head.
 const HEAD_BYTES_MAX: usize = 64 << 10;
 

@@ -3,14 +3,14 @@
 
 use std::io;
 
-use super::key::{bytes_written_figure, encode_key_read, encode_key_write, write_keys_for_reads};
+use super::key::{READ_KEY_COUNT, encode_key_read, run_write_load, write_figures, write_keys_for_reads};
 use crate::cluster::Cluster;
 use crate::etcd;
 use crate::http::{RequestSequence, run_http_load};
 use crate::load::LoadPlan;
 use crate::options::{Options, SystemKind};
 use crate::report::Figure;
-use crate::subject::Mode;
+use crate::subject::{Mode, ProcessUnderTest, Target};
 use crate::wire;
 
 /// The report line for writes.
@@ -27,26 +27,23 @@ pub const CLIENT_AGENT_GET_LINE: &str = "KV GET through a client";
 pub const CLIENT_AGENT_CONSISTENT_GET_LINE: &str = "KV GET ?consistent through a client";
 
 const CLIENTS: usize = 64;
-/// The number of keys that each client cycles through, which bounds the data size.
-const KEYS_PER_CLIENT: u64 = 1_000;
 
-/// Measures writes at the leader, from many clients and from a single client.
+/// Measures writes at the leader, from many clients and from a single client. The limit is that of one server.
 pub fn measure_cluster_writes(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
+    if kind == SystemKind::Limit {
+        return measure_writes(options, kind, &ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?);
+    }
     let mut cluster = Cluster::start_and_wait(options, kind, Mode::Quick, 0)?;
     let leader = cluster.leader()?;
     let target = cluster.load_target_through(&cluster.servers[leader]);
+    measure_writes(options, kind, &target)
+}
+
+fn measure_writes(options: &Options, kind: SystemKind, target: &impl Target) -> io::Result<Vec<Figure>> {
     let mut figures = Vec::new();
-    for (line, clients) in [(CLUSTER_PUT_LINE, CLIENTS), (SINGLE_CLIENT_CLUSTER_PUT_LINE, 1)] {
-        let plan = LoadPlan::of(options, clients);
-        let outcome = match kind {
-            SystemKind::Etcd => etcd::run_etcd_write_load(plan, &target, KEYS_PER_CLIENT)?,
-            SystemKind::Lictor | SystemKind::Consul | SystemKind::Limit => {
-                run_http_load(plan, &target, |turn, request| encode_key_write(turn, KEYS_PER_CLIENT, request))?
-            }
-        };
-        let outcome = outcome.require_no_errors()?;
-        figures.extend(outcome.figures(line));
-        figures.push(bytes_written_figure(line, &outcome));
+    for (line, clients, number) in [(CLUSTER_PUT_LINE, CLIENTS, 0), (SINGLE_CLIENT_CLUSTER_PUT_LINE, 1, 1)] {
+        let outcome = run_write_load(LoadPlan::of(options, clients), target, kind, number)?;
+        figures.extend(write_figures(line, kind, &outcome));
     }
     Ok(figures)
 }
@@ -55,14 +52,20 @@ fn encode_consistent_read(turn: RequestSequence, request: &mut Vec<u8>) {
     wire::encode_get(request, format_args!("/v1/kv/bench/read/{:04}?consistent", turn.pick_index_below(1_000)));
 }
 
-/// Measures reads through a follower and through a client agent.
+/// Measures reads through a follower and through a client agent. etcd has no client agents, and its linearizable
+/// reads stand for both kinds of reads.
 pub fn measure_cluster_reads(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
     let mut cluster = Cluster::start_and_wait(options, kind, Mode::Quick, 1)?;
     let leader = cluster.leader()?;
+    let plan = LoadPlan::of(options, CLIENTS);
+    if kind == SystemKind::Etcd {
+        let target = cluster.load_target_through(&cluster.servers[(leader + 1) % cluster.servers.len()]);
+        let outcome = etcd::run_etcd_read_load(plan, &target, READ_KEY_COUNT, false)?.require_no_errors()?;
+        return Ok([FOLLOWER_GET_LINE, FOLLOWER_CONSISTENT_GET_LINE].map(|line| outcome.figures(line)).concat());
+    }
     write_keys_for_reads(&mut cluster.servers[leader])?;
     let follower = &cluster.servers[(leader + 1) % cluster.servers.len()];
     let client = &cluster.clients[0];
-    let plan = LoadPlan::of(options, CLIENTS);
     let mut figures = Vec::new();
     for (line, consistent_line, asked) in [
         (FOLLOWER_GET_LINE, FOLLOWER_CONSISTENT_GET_LINE, follower),

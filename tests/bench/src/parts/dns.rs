@@ -28,7 +28,7 @@ const QUERY_SCENARIOS: [(&str, &str, u16); 4] = [
     (SRV_50_INSTANCES_LINE, LARGE_SERVICE_NAME, SRV),
 ];
 
-/// Runs the four DNS loads in sequence on one process. The echo baseline is measured once for all four loads.
+/// Runs the four DNS loads in sequence on one process. The echo server is measured once for all four loads.
 pub fn measure_dns_queries(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
     // Each run has four loads, so shorten them to keep the part under two minutes.
     let plan = LoadPlan { clients: CLIENTS, warm_up: options.warm_up / 2, length: options.length * 2 / 3 };

@@ -3,12 +3,18 @@
 use std::io;
 use std::time::Duration;
 
+use real::address::unique_address;
+
 use crate::options::{Options, SystemKind};
-use crate::report::{ANONYMOUS_MEMORY, CPU_PERCENT, Figure, RESIDENT_MEMORY, TOTAL_WRITTEN, bytes_to_mib};
-use crate::subject::{Mode, ProcessUnderTest, Target};
+use crate::report::{ANONYMOUS_MEMORY, CPU_PERCENT, Figure, Metric, RESIDENT_MEMORY, TOTAL_WRITTEN, bytes_to_mib};
+use crate::subject::{Mode, ProcessUnderTest, Role, Target};
 
 /// The label of this benchmark's line in the report.
 pub const IDLE_SERVER_LINE: &str = "idle for 60 s";
+/// The report line for the `edge` binary with the `edge` profile.
+pub const IDLE_EDGE_SERVER_LINE: &str = "idle edge server";
+/// The resident memory in decimal megabytes, as in the documentation for small hosts.
+pub const RESIDENT_MEGABYTES: Metric = Metric { name: "resident memory", unit: "MB" };
 
 const IDLE_DURATION: Duration = Duration::from_secs(60);
 
@@ -26,5 +32,19 @@ pub fn measure_idle_server(options: &Options, kind: SystemKind) -> io::Result<Ve
         figure(ANONYMOUS_MEMORY, bytes_to_mib(after.anonymous)),
         figure(CPU_PERCENT, 100.0 * (after.cpu - before.cpu).as_secs_f64() / IDLE_DURATION.as_secs_f64()),
         figure(TOTAL_WRITTEN, (after.written - before.written) as f64 / 1024.0),
+    ])
+}
+
+/// Measures the memory of a new server with the `edge` profile.
+pub fn measure_idle_edge_server(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
+    let role = Role::Site(vec!["-profile=edge".to_owned()]);
+    let mut subject = ProcessUnderTest::start_at(unique_address(), role, &[], options, kind, Mode::Durable)?;
+    subject.wait_for_leadership()?;
+    subject.pause(IDLE_DURATION);
+    let usage = subject.usage()?;
+    let figure = |metric, value| Figure { line: IDLE_EDGE_SERVER_LINE, metric, value };
+    Ok(vec![
+        figure(RESIDENT_MEGABYTES, usage.resident as f64 / 1e6),
+        figure(ANONYMOUS_MEMORY, bytes_to_mib(usage.anonymous)),
     ])
 }

@@ -5,12 +5,11 @@ use std::process::Command;
 use std::time::Duration;
 
 use crate::http::{RequestSequence, run_http_load};
-use crate::limit::measure_disk_syncs_per_second;
 use crate::load::{LoadPlan, Outcome};
 use crate::options::{Options, SystemKind};
-use crate::report::{Figure, RATE, SYNCS_PER_REQUEST, WRITTEN_PER_REQUEST};
-use crate::subject::{Mode, ProcessUnderTest};
-use crate::wire;
+use crate::report::{Figure, P50, P99, RATE, SYNCS_PER_REQUEST, WRITTEN_PER_REQUEST};
+use crate::subject::{Mode, ProcessUnderTest, Target};
+use crate::{etcd, limit, wire};
 
 /// The report line for writes.
 pub const KV_PUT_LINE: &str = "KV PUT";
@@ -18,8 +17,6 @@ pub const KV_PUT_LINE: &str = "KV PUT";
 pub const SINGLE_CLIENT_PUT_LINE: &str = "KV PUT, one client";
 /// The report line for writes by a single client, with `profile = "edge"` for lictor.
 pub const SINGLE_CLIENT_EDGE_PUT_LINE: &str = "KV PUT, one client, profile edge";
-/// The report line for the disk's sequential fsync rate. A server that syncs every write cannot exceed this rate.
-const FSYNC_BASELINE_LINE: &str = "fsyncs one after the other";
 /// The report line for default reads.
 pub const KV_GET_LINE: &str = "KV GET";
 /// The report line for stale reads.
@@ -53,20 +50,39 @@ pub fn write_keys_for_reads(subject: &mut ProcessUnderTest) -> io::Result<()> {
         .try_for_each(|number| subject.caller.put(&format!("/v1/kv/bench/read/{number:04}"), &[b'v'; 100]).map(drop))
 }
 
-fn encode_next_write(turn: RequestSequence, request: &mut Vec<u8>) {
-    encode_key_write(turn, KEYS_PER_CLIENT, request);
+/// Runs a write load against any system. Loads on the same data need different values of `load_number`, so that no key
+/// gets the value that it had before. For one client, the limit is the disk's rate of syncs.
+///
+/// # Errors
+/// A write fails.
+pub fn run_write_load(plan: LoadPlan, target: &impl Target, kind: SystemKind, load_number: u64) -> io::Result<Outcome> {
+    let render = move |turn: RequestSequence, request: &mut Vec<u8>| {
+        let turn = RequestSequence { turn: load_number * 1_000 * KEYS_PER_CLIENT + turn.turn, ..turn };
+        encode_key_write(turn, KEYS_PER_CLIENT, request);
+    };
+    let outcome = match kind {
+        SystemKind::Etcd => etcd::run_etcd_write_load(plan, target, KEYS_PER_CLIENT),
+        SystemKind::Limit if plan.clients == 1 => limit::run_sync_loop(plan, target),
+        SystemKind::Lictor | SystemKind::Baseline | SystemKind::Consul | SystemKind::Limit => {
+            run_http_load(plan, target, render)
+        }
+    };
+    outcome?.require_no_errors()
+}
+
+/// Returns the figures of a write load. The limit has only a rate and latencies.
+pub fn write_figures(line: &'static str, kind: SystemKind, outcome: &Outcome) -> Vec<Figure> {
+    let mut figures = outcome.figures(line);
+    figures.push(bytes_written_figure(line, outcome));
+    figures.retain(|figure| kind != SystemKind::Limit || [RATE, P50, P99].contains(&figure.metric));
+    figures
 }
 
 /// Measures durable writes.
 pub fn measure_kv_writes(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
-    if kind == SystemKind::Limit {
-        let value = measure_disk_syncs_per_second(options.length)?;
-        return Ok(vec![Figure { line: FSYNC_BASELINE_LINE, metric: RATE, value }]);
-    }
     let subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
-    let outcome = run_http_load(LoadPlan::of(options, CLIENTS), &subject, encode_next_write)?.require_no_errors()?;
-    let mut figures = outcome.figures(KV_PUT_LINE);
-    figures.push(bytes_written_figure(KV_PUT_LINE, &outcome));
+    let outcome = run_write_load(LoadPlan::of(options, CLIENTS), &subject, kind, 0)?;
+    let mut figures = write_figures(KV_PUT_LINE, kind, &outcome);
     drop(subject);
     if let Some(value) = syncs_per_write(options, kind)? {
         figures.push(Figure { line: KV_PUT_LINE, metric: SYNCS_PER_REQUEST, value });
@@ -89,22 +105,13 @@ pub fn measure_single_client_writes(options: &Options, kind: SystemKind) -> io::
         }
         let outcome = options.relay.run(options.length, |plan, number| {
             let subject = subject.as_ref().map_err(|error| io::Error::other(error.to_string()))?;
-            // Offset the values, so that no key gets the value that it had in an earlier load.
-            let render = move |turn: RequestSequence, request: &mut Vec<u8>| {
-                encode_next_write(
-                    RequestSequence { turn: number * 1_000 * KEYS_PER_CLIENT + turn.turn, ..turn },
-                    request,
-                );
-            };
-            run_http_load(plan, subject, render)?.require_no_errors()
+            run_write_load(plan, subject, kind, number)
         });
         (line, outcome)
     });
     let mut figures = Vec::new();
     for (line, outcome) in outcomes {
-        let outcome = outcome?;
-        figures.extend(outcome.figures(line));
-        figures.push(bytes_written_figure(line, &outcome));
+        figures.extend(write_figures(line, kind, &outcome?));
     }
     Ok(figures)
 }
@@ -117,7 +124,7 @@ pub fn bytes_written_figure(line: &'static str, outcome: &Outcome) -> Figure {
 
 /// Counts syncs per write in a separate short load under strace, which stops the agent only at sync calls.
 fn syncs_per_write(options: &Options, kind: SystemKind) -> io::Result<Option<f64>> {
-    if Command::new("strace").arg("-V").output().is_err() {
+    if kind == SystemKind::Limit || Command::new("strace").arg("-V").output().is_err() {
         return Ok(None);
     }
     // With -D, the agent remains our child process, and the tracer exits with it.
@@ -125,7 +132,7 @@ fn syncs_per_write(options: &Options, kind: SystemKind) -> io::Result<Option<f64
     let mut subject = ProcessUnderTest::start_with_wrapper(&tracer, options, kind, Mode::Quick)?;
     subject.wait_for_leadership()?;
     let plan = LoadPlan { clients: CLIENTS, warm_up: Duration::ZERO, length: Duration::from_secs(1) };
-    let outcome = run_http_load(plan, &subject, encode_next_write)?.require_no_errors()?;
+    let outcome = run_write_load(plan, &subject, kind, 0)?;
     let syncs = sum_strace_calls(&subject.kill()?);
     Ok(Some(syncs as f64 / outcome.completed_requests()))
 }
@@ -161,9 +168,14 @@ fn measure_kv_reads(
     render: impl Fn(RequestSequence, &mut Vec<u8>) + Copy + Sync + 'static,
 ) -> io::Result<Vec<Figure>> {
     let mut subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
-    write_keys_for_reads(&mut subject)?;
-    let outcome = run_http_load(LoadPlan::of(options, CLIENTS), &subject, render)?.require_no_errors()?;
-    Ok(outcome.figures(line))
+    let plan = LoadPlan::of(options, CLIENTS);
+    let outcome = if kind == SystemKind::Etcd {
+        etcd::run_etcd_read_load(plan, &subject, READ_KEY_COUNT, line == STALE_GET_LINE)?
+    } else {
+        write_keys_for_reads(&mut subject)?;
+        run_http_load(plan, &subject, render)?
+    };
+    Ok(outcome.require_no_errors()?.figures(line))
 }
 
 #[cfg(test)]

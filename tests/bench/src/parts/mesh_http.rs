@@ -70,18 +70,20 @@ impl Drop for Haproxy {
     }
 }
 
-/// Measures the agent's proxies and HAProxy in sequence, and then the agent's memory.
+/// Measures the agent's proxies and HAProxy, if it is installed, and then the agent's memory.
 pub fn measure_routed_http(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
     let mut subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Durable)?;
     subject.configure(options, "connect { sidecars = true }\n")?;
     start_service(subject.address)?;
     configure_http_mesh(&mut subject)?;
     let folder = tempfile::tempdir()?;
-    let haproxy = start_haproxy(&mut subject, folder.path())?;
+    let haproxy = match start_haproxy(&mut subject, folder.path()) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+        started => Some(started?),
+    };
+    let peer = haproxy.as_ref().map(|haproxy| (HAPROXY_LINE, HAPROXY_UPSTREAM_PORT, haproxy.0.id()));
     let mut figures = Vec::new();
-    for (line, port, process) in
-        [(ROUTED_HTTP_LINE, FIRST_UPSTREAM_PORT, subject.id()), (HAPROXY_LINE, HAPROXY_UPSTREAM_PORT, haproxy.0.id())]
-    {
+    for (line, port, process) in [(ROUTED_HTTP_LINE, FIRST_UPSTREAM_PORT, subject.id())].into_iter().chain(peer) {
         wait_for_routes(&subject, port)?;
         let request = |turn: RequestSequence, request: &mut Vec<u8>| {
             let path = if turn.turn.is_multiple_of(2) { "/items" } else { "/v2/items" };

@@ -75,7 +75,7 @@ fn measure_reads_between_hosts(
     let mut asked = start(near, LOCAL_SERVER_IP, vec!["-datacenter=near".to_owned()])?;
     asked.wait_for_leadership()?;
     let entrance = match kind {
-        SystemKind::Lictor => {
+        SystemKind::Lictor | SystemKind::Baseline => {
             let made = asked.caller.put("/v1/operator/invitation", br#"{"Wan":true}"#)?;
             let made: serde_json::Value = serde_json::from_slice(&made)?;
             made["Invitation"].as_str().unwrap_or_default().to_owned()

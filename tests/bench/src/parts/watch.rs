@@ -37,7 +37,7 @@ fn figure(line: &'static str, metric: Metric, value: f64) -> Figure {
     Figure { line, metric, value }
 }
 
-/// Runs both scenarios, each on a fresh process. The baseline runs only the single-key scenario.
+/// Runs both scenarios, each on a fresh process. The limit runs only the single-key scenario.
 pub fn measure_watchers(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
     let mut figures = measure_watchers_of_one_key(options, kind)?;
     if kind != SystemKind::Limit {

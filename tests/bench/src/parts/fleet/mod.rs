@@ -1,9 +1,10 @@
-//! Benchmarks a hub with thousands of site connections: idle, during a change and queries, after a crash, and after
-//! losing one of three servers.
+//! Benchmarks a hub with thousands of site connections: idle, while it is operated, after a crash, and after losing one
+//! of three servers.
 
 pub mod operate;
 mod sites;
 mod state;
+mod values;
 
 use std::io;
 use std::process::Command;
@@ -35,21 +36,16 @@ pub const PEAK_RESIDENT_MEMORY: Metric = Metric { name: "peak resident memory", 
 pub const FAILED_LOCAL_REQUESTS: Metric = Metric { name: "failed local requests", unit: "requests" };
 /// Sites that lost their connection to a running server.
 pub const DROPPED_SITES: Metric = Metric { name: "dropped by a running server", unit: "sites" };
-const MOVED_SITES: Metric = Metric { name: "moved", unit: "sites" };
+/// Sites that were connected to the killed server.
+pub const MOVED_SITES: Metric = Metric { name: "moved", unit: "sites" };
 const SITES_OVER_TCP: Metric = Metric { name: "fell back to TCP", unit: "sites" };
 
-/// The delay before the idle period, which lasts two keepalive intervals. Together they keep each site connected for a
-/// minute. A site that loses a connection of that age redials without backoff.
-const SETTLE_DELAY: Duration = Duration::from_secs(10);
-const IDLE_PERIOD: Duration = Duration::from_secs(50);
+/// The delay between the last change and a measurement or fault.
+const SETTLE_DELAY: Duration = Duration::from_secs(5);
+/// One keepalive interval, in which every site sends one keepalive.
+const IDLE_PERIOD: Duration = agent_uplink::KEEP_ALIVE_DEFAULT;
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(180);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-
-/// Measures a hub of one server, and then a hub of three.
-pub fn measure_fleet(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
-    Ok([measure_one_server_hub(options, kind)?, measure_three_server_hub(options, kind)?].concat())
-}
 
 /// Runs `serve-sites INVITATION COUNT`: connects simulated sites to another hub until the process is killed.
 pub fn serve_sites(mut arguments: impl Iterator<Item = String>) -> io::Result<bool> {
@@ -63,7 +59,8 @@ pub fn serve_sites(mut arguments: impl Iterator<Item = String>) -> io::Result<bo
     }
 }
 
-fn measure_one_server_hub(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
+/// Measures a hub of one server.
+pub fn measure_one_server_hub(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
     let mut hub = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
     let empty = hub.usage()?;
     let sites = enroll_sites(options, &hub)?;
@@ -73,6 +70,13 @@ fn measure_one_server_hub(options: &Options, kind: SystemKind) -> io::Result<Vec
     let before = hub.usage()?;
     hub.pause(IDLE_PERIOD);
     let after = hub.usage()?;
+    let operations = [
+        operate::measure_fleet_change(options, &mut hub, &sites)?,
+        operate::measure_staged_rollout(options, &mut hub, &sites)?,
+        operate::measure_fleet_queries(options, &mut hub, &sites)?,
+        operate::measure_selected_values(options, &mut hub, &sites)?,
+    ];
+    // Connections are counted last, so that the counts cover the operations too.
     let idle = [
         (CONNECTION_COUNT, count_connections(&sites, |_| true) as f64),
         (DROPPED_SITES, (options.sites - count_connections(&sites, |connection| connection.since <= enrolled)) as f64),
@@ -81,12 +85,8 @@ fn measure_one_server_hub(options: &Options, kind: SystemKind) -> io::Result<Vec
         (MEMORY_PER_ITEM, after.anonymous.saturating_sub(empty.anonymous) as f64 / 1024.0 / options.sites as f64),
         (CPU_PERCENT, 100.0 * (after.cpu - before.cpu).div_duration_f64(IDLE_PERIOD)),
     ];
-    let (change, queries) = (
-        operate::measure_fleet_change(options, &mut hub, &sites)?,
-        operate::measure_fleet_queries(options, &mut hub, &sites)?,
-    );
-    Ok([figures_for_line(IDLE_HUB_LINE, &idle), change, queries, measure_hub_restart(options, &mut hub, &sites)?]
-        .concat())
+    let restart = measure_hub_restart(options, &mut hub, &sites)?;
+    Ok([figures_for_line(IDLE_HUB_LINE, &idle), operations.concat(), restart].concat())
 }
 
 fn measure_hub_restart(options: &Options, hub: &mut ProcessUnderTest, sites: &Sites) -> io::Result<Vec<Figure>> {
@@ -111,7 +111,8 @@ fn measure_hub_restart(options: &Options, hub: &mut ProcessUnderTest, sites: &Si
     Ok(figures_for_line(HUB_RESTART_LINE, &values))
 }
 
-fn measure_three_server_hub(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
+/// Measures a hub of three servers that loses its leader.
+pub fn measure_three_server_hub(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
     let mut cluster = Cluster::start_and_wait(options, kind, Mode::Quick, 0)?;
     let sites = enroll_sites(options, &cluster.servers[0])?;
     cluster.servers[0].pause(SETTLE_DELAY);
@@ -144,7 +145,7 @@ fn enroll_sites(options: &Options, hub: &ProcessUnderTest) -> io::Result<Sites> 
     Ok(sites)
 }
 
-/// Returns whether every site has a connection that satisfies the condition. Fails once [`CONNECT_TIMEOUT`] has passed
+/// Returns whether every site has a connection that satisfies the condition. Fails once [`phase_timeout`] has passed
 /// since `started`.
 fn are_all_sites_connected(
     options: &Options,
@@ -153,11 +154,17 @@ fn are_all_sites_connected(
     matches: impl Fn(&Connection) -> bool,
 ) -> io::Result<bool> {
     let missing = options.sites - count_connections(sites, matches);
-    if missing > 0 && started.elapsed() > CONNECT_TIMEOUT {
+    let timeout = phase_timeout(options);
+    if missing > 0 && started.elapsed() > timeout {
         let cause = &sites.status().last_error;
-        return Err(io::Error::other(format!("{missing} sites did not connect within {CONNECT_TIMEOUT:?}: {cause}")));
+        return Err(io::Error::other(format!("{missing} sites did not connect within {timeout:?}: {cause}")));
     }
     Ok(missing == 0)
+}
+
+/// The time after which a phase fails. It grows with the fleet, because a hub limits its rate of handshakes.
+fn phase_timeout(options: &Options) -> Duration {
+    Duration::from_secs(120) + Duration::from_millis(20) * options.sites as u32
 }
 
 fn count_connections(sites: &Sites, matches: impl Fn(&Connection) -> bool) -> usize {

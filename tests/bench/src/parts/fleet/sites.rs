@@ -1,7 +1,7 @@
 //! Simulates thousands of sites in one process. Each has its own CA and connection, and redials on a real site's
 //! schedule.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
@@ -18,15 +18,23 @@ use agent_tls::WanTls;
 use agent_tls::issue::{Names, SigningCa, Validity, create_ca};
 use agent_uplink::{Dialer, HubDialOptions, QuicEndpoint, TrafficCounters, Transport, Uplink, reset_key};
 use tokio::runtime::{Builder, Runtime};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
 use super::state::{self, read_wan_message, write_wan_message};
 
 /// The number of loopback addresses and UDP sockets. The sites share them, because each QUIC endpoint reserves 3 MB.
 const SHARED_LOOPBACK_ADDRESSES: usize = 250;
 
-/// The interval between site starts for each server of the hub.
-const START_INTERVAL: Duration = Duration::from_millis(10);
+/// The interval between site starts for each server of the hub. A server postpones handshakes beyond 200 per second, and
+/// those sites might fall back to TCP.
+const START_INTERVAL: Duration = Duration::from_millis(6);
+
+/// The number of sites that enroll at the same time, so that a slow hub slows the starts down.
+const ENROLLMENTS_MAX: usize = 32;
+
+/// The number of sites that dial at the same time. Each may open a TCP socket, and all share one limit of open files.
+const DIALS_MAX: usize = 8_192;
 
 const IP_AND_UDP_HEADER_BYTES: u64 = 28;
 
@@ -48,6 +56,8 @@ pub struct Status {
     uplinks: BTreeMap<usize, Uplink>,
     /// When each site last received a revision.
     pub updated: BTreeMap<usize, Instant>,
+    /// The sites whose values the hub has acknowledged.
+    pub with_values: BTreeSet<usize>,
     /// The requests and updates that all sites have received.
     pub messages: u64,
     pub last_error: String,
@@ -92,7 +102,8 @@ fn spawn_sites(
     invitation: &Invitation,
     status: &Arc<Mutex<Status>>,
 ) -> Result<(), Box<dyn Error + Send + Sync>> {
-    let (env, mut endpoints) = (Env::real(), Vec::new());
+    let (env, mut endpoints, mut sites) = (Env::real(), Vec::new(), Vec::new());
+    let dials = Arc::new(Semaphore::new(DIALS_MAX));
     for number in 0..count {
         let name = format!("shop-{number}");
         let tls = create_site_tls(&name, env.clock.wall_ms())?;
@@ -113,10 +124,22 @@ fn spawn_sites(
             ticket: String::new(),
             wall_ms: 0,
         };
-        let site = Site { number, env: env.clone(), dialer: endpoint.dialer(), hello, status: Arc::clone(status) };
-        tokio::spawn(site.run(invitation.wan_addresses()));
+        let (dialer, dials, status) = (endpoint.dialer(), Arc::clone(&dials), Arc::clone(status));
+        sites.push(Site { number, env: env.clone(), dialer, dials, hello, status });
     }
+    tokio::spawn(start_gradually(sites, invitation.wan_addresses()));
     Ok(())
+}
+
+async fn start_gradually(sites: Vec<Site>, addresses: Vec<String>) {
+    let enrollments = Arc::new(Semaphore::new(ENROLLMENTS_MAX));
+    let mut starts = interval(START_INTERVAL / addresses.len().max(1) as u32);
+    starts.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    for site in sites {
+        let enrollment = Arc::clone(&enrollments).acquire_owned().await.ok();
+        starts.tick().await;
+        tokio::spawn(site.run(addresses.clone(), enrollment));
+    }
 }
 
 fn create_site_tls(site: &str, now_ms: u64) -> Result<WanTls, Box<dyn Error + Send + Sync>> {
@@ -131,16 +154,19 @@ struct Site {
     number: usize,
     env: Env,
     dialer: Dialer,
+    dials: Arc<Semaphore>,
     hello: Hello,
     status: Arc<Mutex<Status>>,
 }
 
 impl Site {
-    async fn run(mut self, addresses: Vec<String>) {
-        sleep(START_INTERVAL * (self.number / addresses.len().max(1)) as u32).await;
+    /// Runs the site. `enrollment` is released after the first attempt to connect.
+    async fn run(mut self, addresses: Vec<String>, mut enrollment: Option<OwnedSemaphorePermit>) {
         let (mut schedule, mut bundle) = (HubSchedule::new(self.env.random.u64()), Bundle::default());
         while let Some(address) = schedule.address(&addresses) {
-            let (outcome, error) = match self.handshake(address).await {
+            let attempt = self.handshake(address).await;
+            drop(enrollment.take());
+            let (outcome, error) = match attempt {
                 Ok((uplink, Verdict::Accepted(welcome))) => {
                     (self.hello.invitation, self.hello.ticket) = (None, welcome.ticket);
                     (
@@ -160,6 +186,7 @@ impl Site {
     }
 
     async fn handshake(&self, address: &str) -> Result<(Uplink, Verdict), Box<dyn Error + Send + Sync>> {
+        let _dial = self.dials.acquire().await?;
         let uplink = self.dialer.dial_hub(address, &HubDialOptions::default()).await?;
         let hello = postcard::to_allocvec(&Hello { wall_ms: self.env.clock.wall_ms(), ..self.hello.clone() });
         let exchange = async {
@@ -181,6 +208,9 @@ impl Site {
             status.messages += 1;
             status.updated.extend(revision.map(|_| (self.number, Instant::now())));
         };
+        let delivered_values = || _ = lock(&self.status).with_values.insert(self.number);
+        let following =
+            state::watch_revisions_and_report((self.number, &self.env, uplink), bundle, received, delivered_values);
         let serving = async {
             while let Ok(mut stream) = uplink.accept_stream().await {
                 received(None);
@@ -191,7 +221,7 @@ impl Site {
         tokio::select! {
             biased;
             () = serving => {}
-            Err(error) = state::watch_revisions_and_report((self.number, &self.env, uplink), bundle, received) => uplink.close(&error.to_string()),
+            Err(error) = following => uplink.close(&error.to_string()),
             _ = uplink.close_when_silent(agent_uplink::KEEP_ALIVE_DEFAULT), if has_alternative => {}
         }
         lock(&self.status).connections.remove(&self.number);

@@ -12,8 +12,10 @@ use agent_core::fleet::wire::SiteRequest;
 use agent_runtime::env::Env;
 use agent_uplink::Uplink;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::sync::{Notify, watch};
+use tokio::time::{sleep, sleep_until};
+
+use super::values;
 
 const SERVICES_PER_SITE: usize = 36;
 
@@ -65,22 +67,29 @@ fn build_site_report(site: usize, applied: RevisionId, converged: bool) -> Repor
 }
 
 /// Watches the hub's revisions and sends reports, until the connection fails. `received` is called for each message
-/// from the hub, with the message's revision if it has one.
+/// from the hub, with the message's revision if it has one. A revision that selects values starts their batches, and
+/// `delivered_values` is called for each of those.
 pub(super) async fn watch_revisions_and_report(
     (site, env, uplink): (usize, &Env, &Uplink),
     bundle: &mut Bundle,
     received: impl Fn(Option<RevisionId>),
+    delivered_values: impl Fn(),
 ) -> io::Result<Infallible> {
     let (mut updates, reports) = tokio::try_join!(uplink.open(), uplink.open()).map_err(io::Error::other)?;
     let (mut requests, mut reports) = tokio::io::split(reports);
     // The applied revision, whether the site has converged, and the hub's last request.
     let (state, mut changes) = watch::channel((bundle.revision, true, 0));
+    let values_selected = Notify::new();
     let following = async {
         write_wan_message(&mut updates, postcard::to_allocvec(&SiteRequest::Follow(BundleVersion::of(bundle)))).await?;
         loop {
             let update: Update =
                 postcard::from_bytes(&read_wan_message(&mut updates).await?).map_err(io::Error::other)?;
+            let had_values = values::are_selected(bundle);
             update.apply_to(bundle).map_err(io::Error::other)?;
+            if !had_values && values::are_selected(bundle) {
+                values_selected.notify_one();
+            }
             received(Some(bundle.revision));
             state.send_modify(|state| (state.0, state.1) = (bundle.revision, false));
             sleep(CONVERGENCE_TIME).await;
@@ -101,18 +110,27 @@ pub(super) async fn watch_revisions_and_report(
             let (applied, converged, request) = *changes.borrow_and_update();
             let (now, report) = (env.now(), build_site_report(site, applied, converged));
             let is_requested = request != std::mem::replace(&mut answered, request);
-            if let Step::Send(delta) =
-                if is_requested { Step::Send(pacer.send(now, report)) } else { pacer.plan(now, report) }
-            {
+            let step = if is_requested { Step::Send(pacer.send(now, report)) } else { pacer.plan(now, report) };
+            let due = if let Step::Wait(due) = step { Some(due) } else { None };
+            if let Step::Send(delta) = step {
                 write_wan_message(&mut reports, postcard::to_allocvec(&ReportUpdate { request, delta })).await?;
             }
-            changes.changed().await.map_err(io::Error::other)?;
+            tokio::select! {
+                biased;
+                changed = changes.changed() => changed.map_err(io::Error::other)?,
+                () = sleep_until(env.deadline(due.unwrap_or(now))), if due.is_some() => {}
+            }
         }
+    };
+    let sending_values = async {
+        values_selected.notified().await;
+        values::send_batches(uplink, env.random.u64(), delivered_values).await
     };
     tokio::select! {
         biased;
         error = following => error,
         error = listening => error,
         error = reporting => error,
+        error = sending_values => error,
     }
 }

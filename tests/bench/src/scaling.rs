@@ -1,0 +1,40 @@
+//! Compares the cost of each fleet operation at the smallest and the largest fleet size of a run.
+//!
+//! The target is linear growth: four times as many sites may cost about four times as much.
+
+use crate::options::SystemKind;
+use crate::parts::fleet::operate::HUB_CPU_TIME;
+use crate::report::{Metric, Report, Row, TIME, print_table};
+
+/// The factor by which a cost may grow faster than the fleet, which allows for noise.
+const TOLERANCE: f64 = 1.1;
+
+/// Prints the table, if several sizes were measured. Returns whether all costs met the target.
+pub fn print(report: &Report) -> bool {
+    let Some(few) = report.rows().iter().filter_map(|row| row.sites).min() else { return true };
+    let many = report.rows().iter().filter_map(|row| row.sites).max().unwrap_or(few);
+    let growth_max = TOLERANCE * many as f64 / few as f64;
+    let is_cost =
+        |row: &&Row| [TIME, HUB_CPU_TIME].contains(&row.metric) && report.row(row.line, HUB_CPU_TIME).is_some();
+    let (mut rows, mut passed) = (Vec::new(), true);
+    for small in report.rows().iter().filter(|row| row.sites == Some(few)).filter(is_cost) {
+        let Some(large) = report.row(small.line, small.metric).filter(|row| row.sites == Some(many) && many > few)
+        else {
+            continue;
+        };
+        let growth = |kind: SystemKind| Some(large.median(kind)? / small.median(kind)?);
+        let (ours, baseline) = (growth(SystemKind::Lictor), growth(SystemKind::Baseline));
+        let is_met = ours.is_some_and(|growth| growth <= growth_max);
+        passed &= is_met;
+        let Metric { name, unit } = small.metric;
+        let [ours, baseline] = [ours, baseline].map(|growth| growth.map_or("–".to_owned(), |by| format!("{by:.2}")));
+        let [before, after] = [small, large].map(|row| row.cell(SystemKind::Lictor));
+        let verdict = if is_met { "met" } else { "NOT MET" };
+        rows.push(format!("{} | {name}, {unit} | {before} | {after} | {ours} | {baseline} | {verdict}", small.line));
+    }
+    if !rows.is_empty() {
+        println!("\n## growth with the fleet: at most {growth_max:.1} times");
+        print_table(&format!("line | figure | {few} sites | {many} sites | ratio | baseline's ratio | verdict"), &rows);
+    }
+    passed
+}
