@@ -1,10 +1,11 @@
 #!/usr/bin/env python3
 """Measures how long the pages of a large hub take to open. The sites are the simulated ones of tests/bench.
 
-    tests/ui/fleet_speed.py path/to/lictor path/to/bench [SITES]
+    tests/ui/fleet_speed.py path/to/lictor path/to/bench [SITES[,SITES...]]
 
 Each page is loaded several times with an empty browser cache. The browser's clock measures the time from the start of
-the navigation until the first frame that shows the page's data.
+the navigation until the first frame that shows the page's data. With several fleet sizes, the last table compares the
+largest with the smallest.
 """
 import contextlib
 import pathlib
@@ -43,7 +44,8 @@ def devtools(browser: Browser, command: str, **parameters: object) -> dict:
     return browser.call("goog/cdp/execute", {"cmd": command, "params": parameters})
 
 
-def measure(browser: Browser, url: str, element: str) -> str:
+def measure(browser: Browser, url: str, element: str) -> list[float]:
+    """Returns the time of each load in milliseconds."""
     script = devtools(browser, "Page.addScriptToEvaluateOnNewDocument", source=OBSERVER % element)
     times = []
     for _ in range(LOADS):
@@ -51,7 +53,7 @@ def measure(browser: Browser, url: str, element: str) -> str:
         browser.open(url)
         times.append(until(lambda: browser.js("return window.shownAt"), 60))
     devtools(browser, "Page.removeScriptToEvaluateOnNewDocument", **script)
-    return f"{statistics.median(times):.0f} ms | {max(times):.0f} ms | {browser.js(API_BYTES) / 1024:.0f} KiB"
+    return times
 
 
 def check_paging(hub: Site, browser: Browser) -> None:
@@ -74,12 +76,15 @@ def wait_for_sites(hub: Site, simulated: subprocess.Popen, count: int, revision:
 
 
 def keys(value: int) -> str:
-    return f'assignment "base" {{ keys "config/" {{ values = {{ version = "{value}" }} }} }}'
+    return f"""assignment "base" {{
+  keys "config/" {{ values = {{ version = "{value}" }} }}
+  values "all" {{ interval = "5m" }}
+}}"""
 
 
-def main() -> None:
-    lictor, bench, count = sys.argv[1], sys.argv[2], int(sys.argv[3]) if len(sys.argv) > 3 else 5000
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
+def measure_fleet(lictor: str, bench: str, count: int) -> dict[str, float]:
+    """Prints the table for one fleet size, and returns the median time of each page."""
+    medians = {}
     with contextlib.ExitStack() as stack:
         folder = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True)))
         hub = Site(lictor, folder, flags=["-datacenter=hub", "-log-level=warn"])
@@ -95,11 +100,26 @@ def main() -> None:
         browser = Browser(folder)
         stack.callback(browser.end)
         summary = hub.api("GET", "/v1/sites/summary")
-        print(f"{summary['Online']} sites online, {summary['Failing']} failing, with a rollout in progress\n")
+        print(f"\n{summary['Online']} sites online, {summary['Failing']} failing, with a rollout in progress\n")
         print("| Page | Median | Slowest | API responses |\n|---|---|---|---|")
         for name, address, element in PAGES:
-            print(f"| {name} | {measure(browser, hub.ui + address, element)} |", flush=True)
+            times = measure(browser, hub.ui + address, element)
+            medians[name] = statistics.median(times)
+            print(f"| {name} | {medians[name]:.0f} ms | {max(times):.0f} ms | {browser.js(API_BYTES) / 1024:.0f} KiB |", flush=True)
         check_paging(hub, browser)
+    return medians
+
+
+def main() -> None:
+    lictor, bench = sys.argv[1:3]
+    counts = sorted(map(int, sys.argv[3].split(","))) if len(sys.argv) > 3 else [5000]
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    results = [measure_fleet(lictor, bench, count) for count in counts]
+    if len(counts) > 1:
+        print(f"\n| Page | {counts[0]} sites | {counts[-1]} sites | Ratio |\n|---|---|---|---|")
+        for name, few in results[0].items():
+            many = results[-1][name]
+            print(f"| {name} | {few:.0f} ms | {many:.0f} ms | {many / few:.2f} |")
 
 
 if __name__ == "__main__":
