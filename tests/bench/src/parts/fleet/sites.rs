@@ -12,6 +12,7 @@ use agent_core::ca::invitation::Invitation;
 use agent_core::digest::Digest;
 use agent_core::fleet::desired::Bundle;
 use agent_core::fleet::dial::{HubSchedule, Outcome};
+use agent_core::fleet::failover::search_address;
 use agent_core::fleet::wire::{Credential, Hello, ServerInfo, Verdict};
 use agent_runtime::env::Env;
 use agent_tls::WanTls;
@@ -26,8 +27,8 @@ use super::state::{self, read_wan_message, write_wan_message};
 /// The number of loopback addresses and UDP sockets. The sites share them, because each QUIC endpoint reserves 3 MB.
 const SHARED_LOOPBACK_ADDRESSES: usize = 250;
 
-/// The interval between site starts for each server of the hub. A server postpones handshakes beyond 200 per second, and
-/// those sites might fall back to TCP.
+/// The interval between site starts for each server of the hub. A server of version 0.7 postpones handshakes beyond 200
+/// per second, and those sites might fall back to TCP.
 const START_INTERVAL: Duration = Duration::from_millis(6);
 
 /// The number of sites that enroll at the same time, so that a slow hub slows the starts down.
@@ -150,6 +151,9 @@ fn create_site_tls(site: &str, now_ms: u64) -> Result<WanTls, Box<dyn Error + Se
     Ok(WanTls::from_pem(&leaf.certificate, &leaf.key, &ca.certificate)?)
 }
 
+/// A connection to another hub server, and its address.
+type Replacement = (Uplink, String);
+
 struct Site {
     number: usize,
     env: Env,
@@ -163,31 +167,51 @@ impl Site {
     /// Runs the site. `enrollment` is released after the first attempt to connect.
     async fn run(mut self, addresses: Vec<String>, mut enrollment: Option<OwnedSemaphorePermit>) {
         let (mut schedule, mut bundle) = (HubSchedule::new(self.env.random.u64()), Bundle::default());
-        while let Some(address) = schedule.address(&addresses) {
-            let attempt = self.handshake(address).await;
+        let mut replacement: Option<Replacement> = None;
+        loop {
+            let (dialed, address) = if let Some((uplink, address)) = replacement.take() {
+                schedule.select(&addresses, &address);
+                (Ok(uplink), address)
+            } else {
+                let Some(address) = schedule.address(&addresses) else { return };
+                (self.dial(address).await, address.clone())
+            };
+            let attempt = match dialed {
+                Ok(uplink) => self.introduce(uplink).await,
+                Err(error) => Err(error),
+            };
             drop(enrollment.take());
             let (outcome, error) = match attempt {
                 Ok((uplink, Verdict::Accepted(welcome))) => {
+                    let (since, has_alternative) = (Instant::now(), welcome.server_addresses.len() > 1);
                     (self.hello.invitation, self.hello.ticket) = (None, welcome.ticket);
-                    (
-                        Outcome::Closed(
-                            self.run_connection(&uplink, &mut bundle, welcome.server_addresses.len() > 1).await,
-                        ),
-                        uplink.closed().await,
-                    )
+                    let servers = has_alternative.then_some(addresses.as_slice());
+                    replacement = self.run_connection(&uplink, &mut bundle, &address, servers).await;
+                    (Outcome::Closed(since.elapsed()), uplink.closed().await)
                 }
                 Ok((_, Verdict::Rejected(reason))) => (Outcome::Rejected, reason.to_string()),
                 Ok((_, verdict)) => (Outcome::Unreachable, format!("{verdict:?}")),
                 Err(error) => (Outcome::Unreachable, error.to_string()),
             };
             lock(&self.status).last_error = error;
-            sleep(schedule.record_outcome(self.env.now(), outcome, self.env.random.u64())).await;
+            let delay = schedule.record_outcome(self.env.now(), outcome, self.env.random.u64());
+            if replacement.is_none() {
+                sleep(delay).await;
+            }
         }
     }
 
-    async fn handshake(&self, address: &str) -> Result<(Uplink, Verdict), Box<dyn Error + Send + Sync>> {
-        let _dial = self.dials.acquire().await?;
-        let uplink = self.dialer.dial_hub(address, &HubDialOptions::default()).await?;
+    async fn dial(&self, address: &str) -> Result<Uplink, Box<dyn Error + Send + Sync>> {
+        let _permit = self.dials.acquire().await?;
+        Ok(self.dialer.dial_hub(address, &HubDialOptions::default()).await?)
+    }
+
+    async fn dial_other_server(&self, address: Option<&String>) -> Option<Replacement> {
+        let address = address?;
+        Some((self.dial(address).await.ok()?, address.clone()))
+    }
+
+    async fn introduce(&self, uplink: Uplink) -> Result<(Uplink, Verdict), Box<dyn Error + Send + Sync>> {
         let hello = postcard::to_allocvec(&Hello { wall_ms: self.env.clock.wall_ms(), ..self.hello.clone() });
         let exchange = async {
             let mut stream = uplink.open().await?;
@@ -197,8 +221,15 @@ impl Site {
         timeout(HUB_HANDSHAKE_TIMEOUT, exchange).await?
     }
 
-    /// Keeps a connection to the hub open until it ends, and returns how long it lasted.
-    async fn run_connection(&self, uplink: &Uplink, bundle: &mut Bundle, has_alternative: bool) -> Duration {
+    /// Keeps the connection to `address` open until it ends. If the hub has several `servers`, the site leaves a silent
+    /// one, and returns the new connection.
+    async fn run_connection(
+        &self,
+        uplink: &Uplink,
+        bundle: &mut Bundle,
+        address: &str,
+        servers: Option<&[String]>,
+    ) -> Option<Replacement> {
         let since = Instant::now();
         let connection = Connection { server: uplink.address().ip(), since, transport: uplink.transport() };
         lock(&self.status).connections.insert(self.number, connection);
@@ -218,14 +249,19 @@ impl Site {
                 let _ = write_wan_message(&mut stream, Ok(Vec::new())).await;
             }
         };
-        tokio::select! {
+        let (addresses, random) = (servers.unwrap_or_default(), self.env.random.u64());
+        let search = move |number: usize| self.dial_other_server(search_address(addresses, address, random, number));
+        let replacement = tokio::select! {
             biased;
-            () = serving => {}
-            Err(error) = following => uplink.close(&error.to_string()),
-            _ = uplink.close_when_silent(agent_uplink::KEEP_ALIVE_DEFAULT), if has_alternative => {}
-        }
+            () = serving => None,
+            Err(error) = following => {
+                uplink.close(&error.to_string());
+                None
+            }
+            moved = uplink.move_when_silent(agent_uplink::KEEP_ALIVE_DEFAULT, search), if servers.is_some() => Some(moved),
+        };
         lock(&self.status).connections.remove(&self.number);
         lock(&self.status).uplinks.remove(&self.number);
-        since.elapsed()
+        replacement
     }
 }
