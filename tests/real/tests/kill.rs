@@ -11,8 +11,8 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use real::address::unique_address;
 use real::agent::{Agent, Binary};
-use real::http::{Connection, request};
-use serde_json::Value;
+use real::http::{Connection, get, request};
+use serde_json::{Value, json};
 
 const KILLS: usize = 100;
 const WRITERS: usize = 4;
@@ -120,11 +120,9 @@ fn a_server_reads_data_directories_of_every_format_version() {
     let stored = Path::new(env!("CARGO_MANIFEST_DIR")).join("../cases/data");
     let files = fs::read_dir(stored).expect("the folder is there").map(|entry| entry.expect("it can be read").path());
     let archives: Vec<PathBuf> = files.filter(|file| file.extension().is_some_and(|end| end == "gz")).collect();
-    assert!(archives.len() >= 4, "{archives:?}");
+    assert!(archives.len() >= 5, "{archives:?}");
     for archive in archives {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let unpacked = Command::new("tar").arg("-C").arg(folder.path()).arg("-xzf").arg(&archive).status();
-        assert!(unpacked.expect("tar can be started").success(), "{archive:?}");
+        let folder = unpack(&archive);
         let data = format!("-data-dir={}", folder.path().display());
         let mut agent = Agent::start(Binary::Lictor, &["-server", "-bootstrap", "-node=golden", &data]);
         agent.wait_for_leadership();
@@ -137,4 +135,44 @@ fn a_server_reads_data_directories_of_every_format_version() {
         };
         assert!(all.len() == 200 && all.iter().enumerate().all(is_whole), "{archive:?} has {} keys", all.len());
     }
+}
+
+#[test]
+fn a_hub_keeps_the_fleet_in_a_data_directory_of_version_0_7() {
+    let folder = unpack(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../cases/data/format-4-hub.tar.gz"));
+    let data = format!("-data-dir={}", folder.path().display());
+    let acl = r#"-hcl=acl { enabled = true default_policy = "deny" tokens { default = "golden-management" } }"#;
+    let mesh = "-hcl=connect { enabled = true }";
+    let mut agent = Agent::start(Binary::Lictor, &["-server", "-bootstrap", "-node=golden", &data, acl, mesh]);
+    agent.wait_for_leadership();
+
+    let stored = [
+        ("/v1/sites", "/0/Name", json!("shop-1")),
+        ("/v1/sites", "/0/Labels/ring", json!("1")),
+        ("/v1/sites", "/0/Device/Fingerprint", json!("f97a20709da2f6c58d92")),
+        ("/v1/sites", "/0/Report/AppliedRevision", json!(2)),
+        ("/v1/sites/policies", "/orders/Services", json!(["orders"])),
+        ("/v1/fleet/revisions", "/0/Message", json!("edition 2")),
+        ("/v1/fleet/revisions", "/1/Message", json!("edition 1")),
+        ("/v1/fleet/rollout", "/Stable", json!(2)),
+        ("/v1/fleet/rollout", "/Rollout/Phase", json!("complete")),
+        ("/v1/connect/intentions", "/0/DestinationName", json!("orders")),
+        ("/v1/acl/token/self?token=00000000-0000-4000-8000-000000000007", "/Policies/0/Name", json!("till")),
+    ];
+    for (path, pointer, expected) in stored {
+        let response = get(agent.address, path);
+        assert_eq!(response.pointer(pointer), Some(&expected), "{pointer} of {path}: {response}");
+    }
+    for revision in ["1", "2"] {
+        let manifest = get(agent.address, &format!("/v1/fleet/revision/{revision}"));
+        let digest = manifest["Assignments"][0]["Items"][1]["Content"]["Digest"].as_str().expect("the key's digest");
+        assert_eq!(request(agent.address, "GET", &format!("/v1/fleet/blob/{digest}"), b"").text(), revision);
+    }
+}
+
+fn unpack(archive: &Path) -> tempfile::TempDir {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let unpacked = Command::new("tar").arg("-C").arg(folder.path()).arg("-xzf").arg(archive).status();
+    assert!(unpacked.expect("tar can be started").success(), "{archive:?}");
+    folder
 }
