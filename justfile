@@ -254,6 +254,17 @@ faults MINUTES="30" SEED="1" CLIENTS="2":
     cargo build --release --quiet -p real --bin faults
     "${CARGO_TARGET_DIR:-target}/release/faults" {{MINUTES}} {{SEED}} {{CLIENTS}}
 
+# Upgrade a secured fleet from the binary OLD, hub first and sites first. LICTOR=path skips the build. Needs root.
+upgrade OLD *OPTIONS:
+    [ -n "${LICTOR:-}" ] || cargo build --workspace --bin lictor --quiet
+    for order in hub-first sites-first; do \
+        tests/fleet/upgrade.py "{{OLD}}" "${LICTOR:-${CARGO_TARGET_DIR:-target}/debug/lictor}" "$order" {{OPTIONS}}; \
+    done
+
+# Run a secured hub and 30 sites for MINUTES, with a fault every minute. LICTOR=path skips the build. Needs root.
+soak MINUTES="60" *OPTIONS:
+    tests/fleet/soak.py "${LICTOR:-$(cross/binary "$(uname -m)" full)}" {{MINUTES}} {{OPTIONS}}
+
 # Check that agent-core's unit tests detect small changes to FILES, such as 'acl/rights.rs'. Needs cargo-mutants.
 mutants FILES *ARGS:
     env -u CARGO_TARGET_DIR cargo mutants -p agent-core -f 'agent/core/src/{{FILES}}' {{ARGS}} \
