@@ -1,5 +1,7 @@
 //! The files of a release travel from `fleet apply` through a hub of three servers to the nodes of a site.
 
+#![expect(clippy::disallowed_types, reason = "processes run in real time")]
+
 use std::fs;
 use std::net::Ipv4Addr;
 use std::path::Path;

@@ -10,7 +10,7 @@ use tokio::time::sleep;
 
 use super::HubDefinitions;
 use super::plan::Plan;
-use crate::agent::assign_registration_token;
+use crate::agent::start::assign_registration_token;
 
 /// The delay before changed tokens take effect. The tokens of a new revision can arrive just before its definitions, and
 /// would make the old definitions fail.
