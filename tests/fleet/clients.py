@@ -15,7 +15,7 @@ from agents import REQUEST_ERRORS, REQUEST_SECONDS_MAX, expect, wait_for
 from network import clock, in_background, say
 from workload import HUB_UPSTREAM_PORT, LOCAL_UPSTREAM_PORT
 
-DNS_PORT = 8600
+DNS_PORT, NXDOMAIN = 8600, 3
 KINDS = ("kv", "health", "dns", "mesh", "mesh to hub")
 
 FailedRequest = collections.namedtuple("FailedRequest", "agent kind start end error")
@@ -24,8 +24,8 @@ FailedRequest = collections.namedtuple("FailedRequest", "agent kind start end er
 class Ledger:
     """Writes a ring of keys, so that the state stays bounded, and verifies each value before it replaces it.
 
-    Every acknowledged write is therefore verified once: a full turn of the ring later, or by `verify_all`. A write whose
-    outcome is unknown may or may not appear. Check-and-set keeps such a write from replacing a later one.
+    Every acknowledged write is therefore verified once: a full turn of the ring later, or by `verify_all`. A write
+    whose outcome is unknown may or may not appear. Check-and-set keeps such a write from replacing a later one.
     """
 
     def __init__(self, agent, name, keys, value_bytes=8):
@@ -117,6 +117,7 @@ class Client:
             resolver.connect(("127.0.0.1", DNS_PORT))
             resolver.send(struct.pack("!6H", 1, 0, 1, 0, 0, 0) + b"\2db\7service\6consul\0" + struct.pack("!2H", 1, 1))
             _, flags, _, answers = struct.unpack_from("!4H", resolver.recv(4096))
+        expect(flags & 15 != NXDOMAIN, "NXDOMAIN")
         expect(flags & 15 == 0 and answers, f"response code {flags & 15} with {answers} answers")
 
     def mesh(self):

@@ -101,12 +101,12 @@ class Faults:
         restarts = fault in (killed, powered_off)
         datacenter = pick(restarts)
         agents = [agent for agent in datacenter.agents if not (restarts and agent in self.spared)]
-        agent, prefers_leader = self.random.choice(agents), self.random.random() < 0.5
+        agent, prefers_leader, role = self.random.choice(agents), self.random.random() < 0.5, ""
         with contextlib.suppress(*REQUEST_ERRORS):
             leader = datacenter.leader()
             agent = leader if prefers_leader and leader in agents else agent
-            name += " of the leader" if agent is leader and len(datacenter.servers) > 1 else " of"
-        return f"{name} {agent.name}", datacenter, True, self.random.randint(10, 45), fault(agent)
+            role = "the leader " if agent is leader and len(datacenter.servers) > 1 else ""
+        return f"{name} of {role}{agent.name}", datacenter, True, self.random.randint(10, 45), fault(agent)
 
     def on_uplink(self, pick, name, match):
         datacenter = pick(False)

@@ -135,9 +135,7 @@ def recover(fleet, clients, rollouts):
     try:
         fleet.wait_until_healthy()
         wait_for_success(clients)
-        say(
-            f"every site is online and every request works, {time.monotonic() - start:.0f} s after the end of all faults"
-        )
+        say(f"all sites are online and all requests work, {time.monotonic() - start:.0f} s after the last fault")
         wait_for("the last rollout to end", rollouts.expect_finished, 900)
         fleet.roll_out("-stages=1,100%", "-wait=5s")
     except Failure as failure:
@@ -162,7 +160,7 @@ def main(options, directory):
 
     seconds, cpu_before = options.minutes * 60, cpu_seconds()
     end, faults = time.monotonic() + seconds, Faults(fleet, options.seed)
-    usage, rollouts = Usage(fleet.agents, seconds, directory / "logs/usage.csv"), Rollouts(fleet, faults.spared[0])
+    usage, rollouts = Usage(fleet, seconds, directory / "logs/usage.csv"), Rollouts(fleet, faults.spared[0])
     applying = in_background(rollouts.repeat, end)
     endure(faults, usage, clients, end)
     say(f"{len(faults.all)} faults; the run used {(cpu_seconds() - cpu_before) / seconds:.2f} cores")

@@ -163,6 +163,9 @@ def judge_requests(clients, exclusions):
     say(f"requests: {', '.join(f'{sent[kind]} {kind}' for kind in KINDS)}; {len(problems)} failed, and also:")
     for reason in (RESTARTED, NO_SERVER, NO_UPLINK):
         say(f"  {excluded[reason]:5} excluded: {reason}")
+    # Unlike other errors, NXDOMAIN is cached, and keeps a resolver from trying its next server.
+    denials = [failure for failure in failed_requests(clients) if failure.error.startswith("NXDOMAIN")]
+    say(f"{len(denials)} of all failures were NXDOMAIN for a service that exists")
     return problems
 
 
