@@ -80,6 +80,7 @@ pub mod state;
 pub mod store;
 pub mod subscription;
 pub mod token_bucket;
+pub mod trace;
 pub mod wan;
 pub mod watch;
 

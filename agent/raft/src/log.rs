@@ -362,7 +362,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.meter.record_growth(grown);
         let last = records.last().map(|(index, _)| *index);
         let done = Completion::new(move |result| {
-            tracing::trace!(index = last, "wrote Raft log entries to disk");
+            agent_core::trace!(index = last, "wrote Raft log entries to disk");
             callback.io_completed(result);
         });
         self.disk.submit(Op::Append(records), done).await;

@@ -93,7 +93,7 @@ impl Machine {
                     false => apply(&mut self.state, index, &proposal),
                 };
                 tracing::debug!(request_id = trace.request_id(), index = applied.index, "applied a log entry");
-                tracing::trace!(trace_id = %trace, index = applied.index, changes = ?applied.changes, "Raft write applied");
+                agent_core::trace!(trace_id = %trace, index = applied.index, changes = ?applied.changes, "Raft write applied");
                 touched.extend(applied.changes);
                 if !applied.turns.is_empty() || !std::mem::replace(&mut self.has_noted, true) {
                     self.store.record_transitions(now_ms, applied.turns);

@@ -29,15 +29,15 @@ impl fmt::Display for TraceId {
 
 /// Logs the start of a write, and records its ID in the current span, such as that of an HTTP request.
 pub(crate) fn log_write_start(proposal: &Proposal) {
-    if tracing::enabled!(Level::TRACE) {
+    if tracing::enabled!(target: agent_core::trace_target!(), Level::DEBUG) {
         Span::current().record("trace_id", tracing::field::display(TraceId(proposal.id)));
-        tracing::trace!(trace_id = %TraceId(proposal.id), "started a Raft write");
+        agent_core::trace!(trace_id = %TraceId(proposal.id), "started a Raft write");
     }
 }
 
 /// Logs that an entry is being appended to this server's log.
 pub(crate) fn log_entry_append(entry: &Entry) {
     if let Payload::Normal(SharedProposal(proposal)) = &entry.payload {
-        tracing::trace!(trace_id = %TraceId(proposal.id), index = entry.log_id.index, "appending to the Raft log");
+        agent_core::trace!(trace_id = %TraceId(proposal.id), index = entry.log_id.index, "appending to the Raft log");
     }
 }

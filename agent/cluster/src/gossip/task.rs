@@ -115,7 +115,7 @@ pub(super) async fn run(parts: GossipTaskInputs, published: Publishers, mut stop
                 Ok((size, from)) => WakeEvent::Datagram(from, buffer[..size].to_vec()),
                 Err(error) => {
                     // The cause may be an ICMP error for an earlier datagram.
-                    tracing::trace!(%error, "could not receive a gossip packet");
+                    agent_core::trace!(%error, "could not receive a gossip packet");
                     WakeEvent::Nothing
                 }
             },
@@ -207,7 +207,7 @@ impl Task {
     async fn send(&self, to: SocketAddr, bytes: &[u8]) {
         if let Err(error) = self.socket.send(bytes, to).await {
             // Datagram loss is harmless: the state machine detects persistent failures.
-            tracing::trace!(%to, %error, "could not send a gossip packet");
+            agent_core::trace!(%to, %error, "could not send a gossip packet");
         }
     }
 

@@ -64,7 +64,7 @@ async fn invoke_watch_handler(prober: &dyn Prober, handler: &Handler, index: u64
             outcome.output = redactor.apply(outcome.output);
             match outcome.status {
                 Status::Passing => {
-                    tracing::trace!(watch = %name, output = %outcome.output, "http watch handler output")
+                    agent_core::trace!(watch = %name, output = %outcome.output, "http watch handler output")
                 }
                 Status::Warning | Status::Critical => {
                     tracing::error!(watch = %name, error = %outcome.output, "Failed to invoke http watch handler");

@@ -10,7 +10,7 @@ impl PluginLog for TracingPluginLog {
         let LogLine { plugin, subject: check, level, message } = *line;
         let message = super::redaction::redact_log_line(message);
         match level {
-            LogLevel::Trace => tracing::trace!(plugin, check, "{message}"),
+            LogLevel::Trace => agent_core::trace!(plugin, check, "{message}"),
             LogLevel::Debug => tracing::debug!(plugin, check, "{message}"),
             LogLevel::Info => tracing::info!(plugin, check, "{message}"),
             LogLevel::Warn => tracing::warn!(plugin, check, "{message}"),

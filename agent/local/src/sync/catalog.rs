@@ -246,7 +246,7 @@ async fn write_with_first_authorized_token(catalog: &dyn Catalog, command: Comma
 }
 
 async fn write_with_token(catalog: &dyn Catalog, command: Command, token: &str) -> SyncResult {
-    let span = tracing::trace_span!("sync", trace_id = Empty, check = format_check_ids(&command));
+    let span = tracing::debug_span!(target: agent_core::trace_target!(), "sync", trace_id = Empty, check = format_check_ids(&command));
     catalog.write(command, token).instrument(span).await
 }
 

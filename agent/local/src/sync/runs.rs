@@ -49,7 +49,7 @@ impl RunningProbes {
         let span = tracing::debug_span!("check_run", check = %spec.id, run = %run);
         let task = async move {
             let _permit = permits.acquire_owned().await;
-            tracing::trace!(check = %spec.id, "running a check");
+            agent_core::trace!(check = %spec.id, "running a check");
             let outcome = probe_until_conclusive(&*prober, &spec).await;
             tracing::debug!(check = %spec.id, status = outcome.status.as_str(), "check finished");
             // The event loop may have stopped.

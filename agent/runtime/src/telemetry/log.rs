@@ -12,11 +12,11 @@ use std::sync::{Arc, mpsc};
 use std::thread;
 
 use agent_core::fleet::diagnostics::recent_log::LineOrigin;
+use agent_core::trace::TARGET_SUFFIX;
 use parking_lot::{Mutex, MutexGuard};
 use serde_json::{Map, Value};
 use tokio::sync::mpsc::error::TrySendError;
 use tracing::field::{Field, Visit};
-use tracing::level_filters::{LevelFilter, STATIC_MAX_LEVEL};
 use tracing::span::{self, Attributes, Id};
 use tracing::subscriber::Interest;
 use tracing::{Event, Metadata, Subscriber};
@@ -62,11 +62,13 @@ impl Level {
         }
     }
 
-    fn from_tracing_level(level: tracing::Level) -> Level {
-        match level {
+    /// The level of an event or span. See [`mod@agent_core::trace`] for the suffix.
+    fn of(metadata: &Metadata<'_>) -> Level {
+        match *metadata.level() {
             tracing::Level::ERROR => Level::Error,
             tracing::Level::WARN => Level::Warn,
             tracing::Level::INFO => Level::Info,
+            tracing::Level::DEBUG if metadata.target().ends_with(TARGET_SUFFIX) => Level::Trace,
             tracing::Level::DEBUG => Level::Debug,
             tracing::Level::TRACE => Level::Trace,
         }
@@ -194,9 +196,6 @@ impl LogStream {
             dropped: AtomicU64::new(0),
             followers: Mutex::new(Vec::new()),
         });
-        if let Some(record) = shared.warning_if_level_compiled_out(options.level, STATIC_MAX_LEVEL) {
-            shared.write(Line::Text(record.level, record.to_line(options.json, "    ")));
-        }
         if let Some(text) = outputs.startup_warning() {
             let record = shared.warning(text);
             shared.write(Line::Text(record.level, record.to_line(options.json, "    ")));
@@ -215,10 +214,6 @@ impl LogStream {
     /// Subscribes to lines at `level` and above. Dropping the receiver unsubscribes.
     pub fn subscribe_to_lines(&self, level: Level, json: bool) -> tokio::sync::mpsc::Receiver<String> {
         let (lines, receiver) = tokio::sync::mpsc::channel(SUBSCRIBER_QUEUE_LINES_MAX);
-        if let Some(record) = self.shared.warning_if_level_compiled_out(level, STATIC_MAX_LEVEL) {
-            // A new channel has spare capacity.
-            lines.try_send(record.to_line(json, "")).ok();
-        }
         let mut followers = self.shared.subscribers();
         followers.push(LogSubscriber { level, json, lines });
         self.shared.update_max_level(&mut followers);
@@ -255,17 +250,6 @@ impl Shared {
         followers.retain(|follower| !follower.lines.is_closed());
         let wanted = followers.iter().map(|follower| follower.level as u8).max().unwrap_or(0);
         self.most.store(wanted.max(self.level.load(Ordering::Relaxed)), Ordering::Relaxed);
-    }
-
-    /// Returns a warning if the requested level is compiled out of this build (feature `terse`).
-    fn warning_if_level_compiled_out(&self, wanted: Level, most: LevelFilter) -> Option<Record> {
-        let most = Level::from_tracing_level(most.into_level()?);
-        let (wanted, most) = (wanted.lowercase_name(), (wanted > most).then(|| most.lowercase_name())?);
-        let message = format!(
-            "log_level is {wanted}, but this lictor binary logs nothing more detailed than {most}: use the \
-             full build for more detailed logs"
-        );
-        Some(self.warning(message))
     }
 
     /// Creates a warning about the log itself.
@@ -329,14 +313,14 @@ struct LogLayer {
 impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for LogLayer {
     fn register_callsite(&self, metadata: &'static Metadata<'static>) -> Interest {
         let is_shown = metadata.is_event() || metadata.target().starts_with("agent");
-        match is_shown && is_logged_target(Level::from_tracing_level(*metadata.level()), metadata.target()) {
+        match is_shown && is_logged_target(Level::of(metadata), metadata.target()) {
             true => Interest::sometimes(),
             false => Interest::never(),
         }
     }
 
     fn enabled(&self, metadata: &Metadata<'_>, _: Context<'_, S>) -> bool {
-        self.shared.is_event_enabled(Level::from_tracing_level(*metadata.level()), metadata.target())
+        self.shared.is_event_enabled(Level::of(metadata), metadata.target())
     }
 
     fn on_new_span(&self, attributes: &Attributes<'_>, id: &Id, context: Context<'_, S>) {
@@ -358,7 +342,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for LogLayer {
     }
 
     fn on_event(&self, event: &Event<'_>, context: Context<'_, S>) {
-        let level = Level::from_tracing_level(*event.metadata().level());
+        let level = Level::of(event.metadata());
         let mut fields = Fields::default();
         event.record(&mut fields);
         for span in context.event_scope(event).into_iter().flatten() {
@@ -382,7 +366,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for LogLayer {
 ///
 /// Operators filter logs by these names, so the names do not change when code moves in the source tree.
 fn log_module_name(target: &str) -> String {
-    let path: Vec<&str> = target.split("::").collect();
+    let path: Vec<&str> = target.trim_end_matches(TARGET_SUFFIX).split("::").collect();
     let name = match path[..] {
         ["agent_raft" | "openraft", ..] => "server.raft",
         ["agent_proxy", ..] | ["agent_daemon", "agent", "sidecars", ..] => "sidecar",

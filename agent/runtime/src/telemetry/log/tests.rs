@@ -128,18 +128,28 @@ fn absent_fields_are_omitted() {
 }
 
 #[test]
-fn a_log_level_that_is_compiled_out_causes_a_warning() {
-    let (stream, _) =
-        LogStream::build(&options(Level::Info, false), Arc::new(FixedClock), Box::new(io::sink())).unwrap();
-    let left_out = |wanted, most| stream.shared.warning_if_level_compiled_out(wanted, most);
+fn trace_statements_are_enabled_only_at_the_trace_level() {
+    let log_at = |level: Level| {
+        capture_log(&options(level, false), |_| {
+            let _span = tracing::debug_span!(target: agent_core::trace_target!(), "sync", check = "c").entered();
+            let is_tracing = tracing::enabled!(target: agent_core::trace_target!(), tracing::Level::DEBUG);
+            agent_core::trace!(index = 7, "fine");
+            tracing::debug!(is_tracing, "coarse");
+        })
+    };
+    let at = "    2026-01-02T15:04:05.007Z";
 
-    let said = left_out(Level::Trace, LevelFilter::INFO).unwrap();
+    assert_eq!(log_at(Level::Debug), format!("{at} [DEBUG] agent.telemetry: coarse: is_tracing=false\n"));
+    assert_eq!(
+        log_at(Level::Trace),
+        format!(
+            "{at} [TRACE] agent.telemetry: fine: index=7 check=c\n\
+             {at} [DEBUG] agent.telemetry: coarse: is_tracing=true check=c\n"
+        )
+    );
+}
 
-    let text = "log_level is trace, but this lictor binary logs nothing more detailed than info: use the full build \
-         for more detailed logs";
-    assert_eq!(said.to_line(false, ""), format!("2026-01-02T15:04:05.007Z [WARN]  agent: {text}\n"));
-    let json: Value = serde_json::from_str(&said.to_line(true, "")).unwrap();
-    assert_eq!((&json["@level"], &json["@message"]), (&"warn".into(), &text.into()));
-    assert!(left_out(Level::Info, LevelFilter::INFO).is_none());
-    assert!(left_out(Level::Trace, LevelFilter::TRACE).is_none());
+#[test]
+fn the_trace_suffix_is_not_part_of_the_module_name() {
+    assert_eq!(log_module_name("agent_daemon::agent::watches#trace"), "agent.watch");
 }
