@@ -10,6 +10,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use agent_compat::go::{encode_query, unescape_path};
+use agent_runtime::task::spawn;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SemaphorePermit, watch};
 use tokio::time::{sleep, timeout};
@@ -134,7 +135,7 @@ impl ChangeStreams {
         let members = open.unwrap_or_else(|| {
             let members = Arc::new(watch::Sender::new(StreamQueries::new()));
             streams.push(Arc::downgrade(&members));
-            tokio::spawn(Arc::clone(self).keep_stream_open(Arc::downgrade(&members), members.subscribe()));
+            spawn(Arc::clone(self).keep_stream_open(Arc::downgrade(&members), members.subscribe()));
             members
         });
         let (id, (tx, rx)) = (self.next_id.fetch_add(1, Ordering::Relaxed), watch::channel(index));

@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use agent_api::{Address, Config};
 use agent_runtime::notify::ServiceManager;
 use agent_runtime::sockaddr::evaluate_for_this_host;
+use agent_runtime::task::{SpawnBoxed, spawn_blocking};
 use agent_runtime::telemetry::{CommandLog, Level};
 use agent_template::settings::{ConsulSettings, load};
 use agent_template::{Control, Exit, Runner, STOP_SIGNALS, Settings, SystemHost, check_templates};
@@ -18,7 +19,7 @@ use rustix::process::Signal;
 use serde_json::{Map, Value};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
-use tokio::task::{JoinSet, spawn_blocking};
+use tokio::task::JoinSet;
 
 use super::client::Client;
 use super::command::{COMMAND_DEFAULTS, Command, Failure, Invocation};
@@ -183,7 +184,7 @@ async fn run_with_signals(
     for known in signals_to_handle(settings) {
         let mut heard = signal(SignalKind::from_raw(known.as_raw())).map_err(|error| error.to_string())?;
         let sender = sender.clone();
-        listeners.spawn(async move { while heard.recv().await.is_some() && sender.send(known).await.is_ok() {} });
+        listeners.spawn_boxed(async move { while heard.recv().await.is_some() && sender.send(known).await.is_ok() {} });
     }
     let (controls, mut ordered) = mpsc::channel(16);
     let intent = SignalRequests::default();

@@ -26,6 +26,7 @@ use agent_http::message::response::names;
 use agent_http::message::{Request, Response};
 use agent_raft::{Consensus, ReadMode};
 use agent_runtime::env::Env;
+use agent_runtime::task::SpawnBoxed;
 use agent_runtime::telemetry::Metrics;
 use bytes::Bytes;
 use hyper::header::HeaderMap;
@@ -249,7 +250,7 @@ impl Replication {
             if leadership.is_self {
                 for place in 0..self.copies.len() {
                     let (all, deps) = (Arc::clone(&self), Arc::clone(&deps));
-                    copying.spawn(async move { all.copies[place].run_with_restarts(&deps).await });
+                    copying.spawn_boxed(async move { all.copies[place].run_with_restarts(&deps).await });
                 }
             }
             deps.consensus.leadership_changed(&leadership).await;

@@ -52,6 +52,7 @@ use agent_cluster::acl::AccessControl;
 use agent_core::dns::DnsConfig;
 use agent_core::store::Store;
 use agent_runtime::env::Env;
+use agent_runtime::task::SpawnBoxed;
 use agent_runtime::telemetry::Metrics;
 use arc_swap::ArcSwap;
 use tokio::net::TcpListener;
@@ -189,9 +190,9 @@ pub async fn start(options: DnsOptions) -> io::Result<DnsServer> {
     let mut loops = JoinSet::new();
     for (_, listener, sockets) in bound {
         for socket in sockets {
-            loops.spawn(udp::serve(socket, Arc::clone(&responder), Arc::clone(&recursors)));
+            loops.spawn_boxed(udp::serve(socket, Arc::clone(&responder), Arc::clone(&recursors)));
         }
-        loops.spawn(tcp::serve(listener, answers.clone()));
+        loops.spawn_boxed(tcp::serve(listener, answers.clone()));
     }
     let encrypted = encrypted::start(&encrypted, &answers, &mut loops).await?;
     Ok(DnsServer { addresses: own, encrypted, config, recursors, loops })

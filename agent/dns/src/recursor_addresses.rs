@@ -12,6 +12,7 @@ use std::time::Duration;
 use agent_core::dns::Recursor;
 use agent_core::dns::recursor::{KnownAddresses, reaches_listener};
 use agent_runtime::env::Env;
+use agent_runtime::task::{spawn, spawn_blocking};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
@@ -93,7 +94,7 @@ impl RecursorAddresses {
         }
         let Ok(turn) = Arc::clone(&place.lookup).try_acquire_owned() else { return };
         let (directory, recursor, place) = (self.clone(), recursor.clone(), Arc::clone(place));
-        tokio::spawn(async move {
+        spawn(async move {
             let (found, problem) = match directory.look_up(&recursor).await {
                 Ok(all) => directory.exclude_own_addresses(&recursor, all).await,
                 Err(error) => (None, Some(format!("could not look up recursor {recursor}: {error}"))),
@@ -146,7 +147,7 @@ fn log_problem_change(place: &RecursorEntry, recursor: &Recursor, problem: Optio
 }
 
 async fn host_addresses() -> Vec<IpAddr> {
-    let listed = tokio::task::spawn_blocking(if_addrs::get_if_addrs).await;
+    let listed = spawn_blocking(if_addrs::get_if_addrs).await;
     let interfaces = listed.ok().and_then(Result::ok).unwrap_or_default();
     interfaces.iter().map(if_addrs::Interface::ip).collect()
 }

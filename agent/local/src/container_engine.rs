@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use agent_compat::go::encode_query;
 use agent_core::container::Container;
 use agent_runtime::env::Stream;
+use agent_runtime::task::spawn;
 use bytes::{Buf, Bytes};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
@@ -252,7 +253,7 @@ impl Engine {
         let connected = http1::handshake(TokioIo::new(stream)).await;
         let (mut sender, connection) = connected.map_err(|error| explain(error.into()))?;
         // The task ends when the response is complete or dropped.
-        tokio::spawn(async move { drop(connection.await) });
+        spawn(async move { drop(connection.await) });
         let body = body.map(|body| body.to_string()).unwrap_or_default();
         let request = hyper::Request::builder().method(method).uri(path).header(HOST, "localhost");
         let request = request.header(CONTENT_TYPE, "application/json").body(Full::new(Bytes::from(body)));

@@ -16,6 +16,7 @@ use agent_cluster::catalog::Catalog;
 use agent_core::local::{Definitions, Input, Local, LocalView, LogLine, LogSeverity, Output, Refusal, Settings};
 use agent_core::state::tables::Status;
 use agent_http::message::ApiError;
+use agent_runtime::task::{SpawnBoxed, spawn};
 use arc_swap::ArcSwap;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{JoinHandle, JoinSet};
@@ -140,7 +141,7 @@ pub async fn start(deps: Deps) -> Result<(LocalHandle, JoinHandle<()>), LocalErr
     let (shortage, disk_shortage) = watch::channel(None);
     let handle = LocalHandle { requests, view: view.clone(), version, disk_shortage };
     let (answer, loaded) = oneshot::channel();
-    let task = tokio::spawn(SyncLoop::run(deps, incoming, view, published, shortage, answer));
+    let task = spawn(SyncLoop::run(deps, incoming, view, published, shortage, answer));
     match loaded.await.unwrap_or(Err(LocalError::Stopped)) {
         // A persistence failure is already logged, and does not prevent startup.
         Ok(()) | Err(LocalError::NotPersisted(_)) => Ok((handle, task)),
@@ -195,9 +196,9 @@ impl SyncLoop {
         let mirrors = NodeWatchers::new(catalog.clone(), reports.clone());
         let local = Local::new(settings);
         let mut followers = JoinSet::new();
-        followers.spawn(catalog::report_server_changes(catalog.clone(), reports.clone()));
+        followers.spawn_boxed(catalog::report_server_changes(catalog.clone(), reports.clone()));
         let (node, changed) = (local.node_name().to_owned(), |_, remote| Input::RemoteChanged(remote));
-        followers.spawn(mirrors::watch_node_records(catalog.clone(), node, reports.clone(), changed));
+        followers.spawn_boxed(mirrors::watch_node_records(catalog.clone(), node, reports.clone(), changed));
         let mut this = SyncLoop { env, local, catalog, runs, mirrors, writer, reports, view, published };
         this.step(Input::Load { config, persisted }, Some(loaded)).await;
         loop {
@@ -247,7 +248,7 @@ impl SyncLoop {
                 Output::ReadRemote => self.spawn_catalog_read(),
                 Output::Sync { id, commands, tokens } => {
                     let writes = commands.into_iter().zip(tokens).collect();
-                    tokio::spawn(catalog::write_all(self.catalog.clone(), id, writes, self.reports.clone()));
+                    spawn(catalog::write_all(self.catalog.clone(), id, writes, self.reports.clone()));
                 }
                 Output::Introduce => self.catalog.introduce(),
                 Output::Persist(record) => changes.push(Change::Store(record)),
@@ -272,7 +273,7 @@ impl SyncLoop {
     fn spawn_catalog_read(&self) {
         let (catalog, reports) = (self.catalog.clone(), self.reports.clone());
         let node = self.local.node_name().to_owned();
-        tokio::spawn(async move {
+        spawn(async move {
             let remote = catalog.read(&node, 0).await;
             let remote = remote.map(|(_, remote)| Box::new(remote)).map_err(|error| error.to_string());
             for input in [Input::ClusterSize(catalog.members()), Input::RemoteView(remote)] {

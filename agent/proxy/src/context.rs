@@ -7,6 +7,7 @@ use agent_core::mesh::Kind;
 use agent_core::mesh::proxy_policy::ProxySettings;
 use agent_core::mesh::routing::{ExposedPath, InboundSettings, UpstreamSettings};
 use agent_runtime::env::Env;
+use agent_runtime::task::SpawnBoxed;
 use hyper::http::request::Parts;
 use hyper::{Method, StatusCode, Uri};
 use tokio::sync::watch;
@@ -55,7 +56,7 @@ impl Context {
         let mut tasks = JoinSet::new();
         let identity = Identity::watch(&mut tasks, Arc::clone(&host.source), Arc::clone(&host.env.clock), service);
         let ((tx, settings), (revoked_tx, revoked)) = (watch::channel(None), watch::channel(false));
-        tasks.spawn(publish_settings(Arc::clone(&host.source), service.to_owned(), tx, revoked_tx));
+        tasks.spawn_boxed(publish_settings(Arc::clone(&host.source), service.to_owned(), tx, revoked_tx));
         Arc::new(Context {
             host: host.clone(),
             service: service.to_owned(),

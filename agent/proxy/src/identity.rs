@@ -7,6 +7,7 @@ use agent_core::mesh::authority::SpiffeId;
 use agent_core::mesh::chain::Destination;
 use agent_core::mesh::proxy_policy::ProxySettings;
 use agent_runtime::env::Clock;
+use agent_runtime::task::SpawnBoxed;
 use agent_tls::mesh::{MeshTls, unverified_leaf_names};
 use rustls::pki_types::CertificateDer;
 use tokio::sync::watch;
@@ -52,7 +53,7 @@ impl Identity {
         service: &str,
     ) -> Identity {
         let (tx, tls) = watch::channel(None);
-        tasks.spawn(publish_tls_config(Arc::clone(&source), service.to_owned(), tx));
+        tasks.spawn_boxed(publish_tls_config(Arc::clone(&source), service.to_owned(), tx));
         Identity { tls, remote: Arc::new(RemoteRoots::new(source)), clock }
     }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use agent_core::mesh::routing::{ExposedPath, Protocol};
 use agent_runtime::env::{BoxFuture, Listener, Stream};
+use agent_runtime::task::SpawnBoxed;
 use hyper::{Request, Response, StatusCode};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -191,11 +192,11 @@ impl Sidecar {
         match self.bound.remove(&address) {
             Some(bound) => {
                 opened(&address, &*bound);
-                self.tasks.spawn(listener::serve(bound, shutdown, connection))
+                self.tasks.spawn_boxed(listener::serve(bound, shutdown, connection))
             }
-            None => self
-                .tasks
-                .spawn(async move { listener::run(&env, &service, &address, opened, shutdown, connection).await }),
+            None => self.tasks.spawn_boxed(async move {
+                listener::run(&env, &service, &address, opened, shutdown, connection).await
+            }),
         };
         (tx, guard)
     }

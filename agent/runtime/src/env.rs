@@ -20,6 +20,8 @@ pub use agent_http::Stream;
 use rand::Rng;
 use rustix::net::sockopt;
 
+use crate::task::spawn_blocking;
+
 /// Returns the hostname.
 pub fn hostname() -> String {
     rustix::system::uname().nodename().to_string_lossy().into_owned()
@@ -268,7 +270,7 @@ impl Network for SystemNetwork {
     }
 
     fn unresponsive_peers(&self) -> BoxFuture<'_, Vec<SocketAddr>> {
-        Box::pin(async { tokio::task::spawn_blocking(crate::tcp_peers::read_unresponsive).await.unwrap_or_default() })
+        Box::pin(async { spawn_blocking(crate::tcp_peers::read_unresponsive).await.unwrap_or_default() })
     }
 }
 

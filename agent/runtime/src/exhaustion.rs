@@ -12,6 +12,8 @@ use rustix::io::{Errno, fcntl_dupfd_cloexec};
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::watch;
 
+use crate::task::spawn_blocking;
+
 /// The interval at which a waiting listener checks for a free file descriptor.
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -98,7 +100,7 @@ pub async fn run_detecting_shortage<T>(
 pub async fn keep_blocking_thread_alive() {
     loop {
         // This fails only while the runtime shuts down.
-        let _ = tokio::task::spawn_blocking(|| ()).await;
+        let _ = spawn_blocking(|| ()).await;
         tokio::time::sleep(THREAD_KEEP_ALIVE * 2 / 3).await;
     }
 }

@@ -10,6 +10,7 @@
 //! - [`shortages`] lists the resources that are short. [`fair_queue`] shares a bounded resource, such as the threads of
 //!   [`resolver`].
 //! - [`release_files`] stores the downloads of releases, and [`disk_space`] measures free space.
+//! - [`task`] spawns tasks without compiling Tokio's task code for each of them.
 //! - [`exhaustion`] notices a lack of descriptors or threads.
 //! - [`crash_guard`] finds the plugin or template that crashes the process.
 //! - [`crash_log`] keeps the recent log, and the last lines and the reason of a crash.
@@ -40,5 +41,6 @@ pub mod release_files;
 pub mod resolver;
 pub mod shortages;
 pub mod sockaddr;
+pub mod task;
 mod tcp_peers;
 pub mod telemetry;

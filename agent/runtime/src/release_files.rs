@@ -19,6 +19,7 @@ use tokio::sync::watch;
 
 use crate::disk_space::available_bytes;
 use crate::durable_file;
+use crate::task::spawn_blocking;
 
 /// The maximum total size of the files.
 const STORE_BYTES_MAX: u64 = 4 << 30;
@@ -93,7 +94,7 @@ impl FileStore {
         work: impl FnOnce(&Files) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, StoreError> {
         let files = Arc::clone(&self.0);
-        tokio::task::spawn_blocking(move || work(&files)).await.map_err(io::Error::other)?
+        spawn_blocking(move || work(&files)).await.map_err(io::Error::other)?
     }
 
     /// Appends the part of `data` that continues the stored bytes, and returns the offset of the next chunk. That

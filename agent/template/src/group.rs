@@ -12,10 +12,11 @@ use std::time::Duration;
 use agent_api::health::CheckStatus;
 use agent_api::{Client, Lock};
 use agent_compat::go::quote;
+use agent_runtime::task::{SpawnBoxed, spawn_blocking};
 use agent_runtime::telemetry::Level;
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tokio::task::{JoinSet, spawn_blocking};
+use tokio::task::JoinSet;
 
 use super::program::{Variables, run_shell_line};
 use super::runner::{LogCallback, Runner};
@@ -136,7 +137,7 @@ impl Groups {
             report: Arc::clone(&runner.report),
             stopping: self.stopping.subscribe(),
         };
-        self.tasks.spawn(async move {
+        self.tasks.spawn_boxed(async move {
             let outcome = work.run().await;
             (work.name, outcome)
         });

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use agent_core::fleet::report::FILE_RESTORED;
 use agent_runtime::env::{Clock, SystemClock};
+use agent_runtime::task::SpawnBoxed;
 use agent_runtime::telemetry::Level;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -196,7 +197,8 @@ impl<'a> Output<'a> {
                     product.print();
                     continue;
                 }
-                writing.spawn(async move { (place, write_template(template, Arc::clone(&product)).await, product) });
+                writing
+                    .spawn_boxed(async move { (place, write_template(template, Arc::clone(&product)).await, product) });
             }
             let Some(written) = writing.join_next().await else { break };
             match written.map_err(|error| error.to_string())? {

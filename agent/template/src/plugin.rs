@@ -11,6 +11,7 @@ use agent_core::plugin::render::{DataDependency, File, RenderRequest};
 use agent_render::Dependency;
 use agent_render::dependency::InstanceSelector;
 use agent_runtime::env::BoxFuture;
+use agent_runtime::task::spawn;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 
@@ -94,12 +95,8 @@ pub async fn render(
         known.retain(|followed| reads.contains(followed));
         publish(None, &reads);
         for new in reads.iter().filter(|read| !tasks.contains_key(*read)).cloned().collect::<Vec<_>>() {
-            let task = tokio::spawn(watch_dependency(
-                Arc::clone(&data),
-                Arc::clone(&new),
-                Arc::clone(&options),
-                updates_tx.clone(),
-            ));
+            let task =
+                spawn(watch_dependency(Arc::clone(&data), Arc::clone(&new), Arc::clone(&options), updates_tx.clone()));
             tasks.insert(new, AbortOnDropTask(task.abort_handle()));
         }
         // Data may change before its watch starts, so send a result only once every dependency is watched.

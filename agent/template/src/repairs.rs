@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use agent_core::backoff::Backoff;
 use agent_core::fleet::report::FILE_RESTORED;
-use tokio::task::spawn_blocking;
+use agent_runtime::task::spawn_blocking;
 use tokio::time::Instant;
 
 use super::settings::{Settings, TemplateSettings};

@@ -7,10 +7,10 @@ use agent_api::template_state::TemplateStates;
 use agent_core::Instant;
 use agent_render::{Dependency, Renderer, Rendering};
 use agent_runtime::notify::{ServiceManager, State};
+use agent_runtime::task::{spawn, spawn_blocking};
 use agent_runtime::telemetry::Level;
 use rustix::process::Signal;
 use tokio::sync::mpsc;
-use tokio::task::spawn_blocking;
 use tokio::time::Instant as TokioInstant;
 
 use super::data_errors::DataErrors;
@@ -243,7 +243,7 @@ impl Runner {
         tx: mpsc::Sender<Update>,
     ) -> SessionWatches {
         let vault = self.settings.vault.clone().map(Vault::new).map(|vault| {
-            let task = tokio::spawn(Arc::clone(&vault).maintain_token(Arc::clone(&self.report)));
+            let task = spawn(Arc::clone(&vault).maintain_token(Arc::clone(&self.report)));
             (vault, AbortOnDropTask(task.abort_handle()))
         });
         let (tasks, data_errors) = Default::default();
@@ -291,9 +291,9 @@ impl Runner {
                     // In once mode, no later render would replace a certificate that is due.
                     let (files, accepts_due) = (step.certificate_files.remove(&*new), !self.settings.once);
                     let reuse = files.map(|files| CertificateReuse { files, accepts_due });
-                    tokio::spawn(Arc::clone(vault).watch_secret(Arc::clone(&new), reuse, followed.tx.clone()))
+                    spawn(Arc::clone(vault).watch_secret(Arc::clone(&new), reuse, followed.tx.clone()))
                 }
-                None => tokio::spawn(watch_dependency(data, Arc::clone(&new), options, followed.tx.clone())),
+                None => spawn(watch_dependency(data, Arc::clone(&new), options, followed.tx.clone())),
             };
             followed.tasks.insert(new, AbortOnDropTask(task.abort_handle()));
         }
@@ -358,7 +358,7 @@ impl Runner {
         let start = |template| {
             let (plugins, data) = (Arc::clone(&renderers.plugins), Arc::clone(&self.data));
             let task = render(template, plugins, data, Arc::clone(options), self.states.clone(), tx.clone());
-            AbortOnDropTask(tokio::spawn(task).abort_handle())
+            AbortOnDropTask(spawn(task).abort_handle())
         };
         templates.into_iter().map(start).collect()
     }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use tokio::task::spawn_blocking;
+use agent_runtime::task::spawn_blocking;
 
 use super::retries::is_temporary_write_error;
 use super::settings::TemplateSettings;

@@ -16,6 +16,7 @@ use std::sync::{Arc, OnceLock};
 use agent_core::ca::identity::{Name, Principal, is_client_or_mesh_certificate};
 use agent_core::health::spec::TlsOptions;
 use agent_runtime::env::{Clock, Network, Stream, SystemClock};
+use agent_runtime::task::spawn_blocking;
 use rustls::pki_types::CertificateDer;
 use tokio::sync::{Mutex, Notify, watch};
 
@@ -213,7 +214,7 @@ impl AgentTls {
     /// The file can't be used.
     pub async fn ca_from_file(&self) -> Result<Option<CertificateDer<'static>>, ConfigError> {
         let in_use = self.current();
-        let reading = tokio::task::spawn_blocking(move || in_use.sources.ca_from_file());
+        let reading = spawn_blocking(move || in_use.sources.ca_from_file());
         reading.await?
     }
 
@@ -223,7 +224,7 @@ impl AgentTls {
     /// The files can't be used.
     pub async fn build_wan_tls(&self) -> Result<Option<WanTls>, ConfigError> {
         let in_use = self.current();
-        let reading = tokio::task::spawn_blocking(move || in_use.sources.build_wan_tls());
+        let reading = spawn_blocking(move || in_use.sources.build_wan_tls());
         reading.await?
     }
 
@@ -291,7 +292,7 @@ async fn build(sources: CertificateSources) -> Result<ActiveTls, ConfigError> {
         // There are no files to read, so no blocking thread is needed.
         return sources.build();
     }
-    tokio::task::spawn_blocking(move || sources.build()).await?
+    spawn_blocking(move || sources.build()).await?
 }
 
 async fn connect(

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use agent_core::health::spec::TlsOptions;
 use agent_runtime::dial::connect_to_host;
 use agent_runtime::env::{Env, Stream};
+use agent_runtime::task::SpawnBoxed;
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HOST, LOCATION, USER_AGENT};
@@ -240,7 +241,7 @@ async fn exchange(stream: Box<dyn Stream>, request: Request<Full<Bytes>>) -> Res
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
     // Dropping the `JoinSet` closes the connection, even after a timeout.
     let mut driver = tokio::task::JoinSet::new();
-    driver.spawn(connection);
+    driver.spawn_boxed(connection);
     let (head, body) = sender.send_request(request).await?.into_parts();
     let body = Limited::new(body, BODY_BYTES_MAX).collect().await.map_err(RequestError::Body)?;
     Ok(Response::from_parts(head, body.to_bytes()))

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_runtime::env::{self, BoxFuture, ListenAddress, Listener, Stream};
+use agent_runtime::task::spawn_blocking;
 use arc_swap::ArcSwapOption;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
@@ -108,7 +109,7 @@ impl PortTls {
     }
 
     async fn build(&self, sources: CertificateSources) -> Result<Option<ActivePortTls>, ConfigError> {
-        let built = tokio::task::spawn_blocking(move || sources.build()).await;
+        let built = spawn_blocking(move || sources.build()).await;
         match (built??, self.in_use.load().is_some()) {
             (None, true) => Err(MissingSetting::PortCertificate.into()),
             (Some(ActivePortTls { defect: Some(defect), .. }), true) => Err(ConfigError::Defect(defect)),

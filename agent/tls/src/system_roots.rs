@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use agent_runtime::task::spawn_blocking;
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
@@ -32,8 +33,7 @@ pub(super) struct SystemRoots {
 
 impl SystemRoots {
     pub async fn read(algorithms: WebPkiSupportedAlgorithms) -> Arc<SystemRoots> {
-        let roots =
-            tokio::task::spawn_blocking(TrustedRoots::load_system_roots).await.unwrap_or_else(|_| TrustedRoots::none());
+        let roots = spawn_blocking(TrustedRoots::load_system_roots).await.unwrap_or_else(|_| TrustedRoots::none());
         Arc::new(SystemRoots {
             roots: Arc::new(ArcSwap::from_pointee(roots)),
             last_reread: Mutex::default(),

@@ -10,6 +10,7 @@ use std::time::Duration;
 use agent_compat::cidr::Cidr;
 use agent_runtime::accept;
 use agent_runtime::env::{Env, ListenAddress, QuicSocket, Stream};
+use agent_runtime::task::SpawnBoxed;
 use agent_tls::WanTls;
 use quinn::{Endpoint, Incoming, TokioRuntime};
 use tokio::sync::{Mutex, mpsc};
@@ -93,7 +94,7 @@ impl QuicEndpoint {
                 Err(cause) => tracing::debug!("rejected a WAN connection: {cause}"),
             }
         };
-        self.tcp_listeners.spawn(accept::accept_connections(
+        self.tcp_listeners.spawn_boxed(accept::accept_connections(
             listener,
             "a WAN connection",
             admit,

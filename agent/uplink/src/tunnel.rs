@@ -15,6 +15,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use agent_runtime::env::Stream;
+use agent_runtime::task::spawn;
 use parking_lot::Mutex;
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{
@@ -96,7 +97,7 @@ impl Tunnel {
             error
         };
         let (established_tx, established_rx) = oneshot::channel();
-        tokio::spawn(supervise(endpoint.clone(), copying, established_rx));
+        spawn(supervise(endpoint.clone(), copying, established_rx));
         Ok(Tunnel { endpoint, established_tx })
     }
 

@@ -15,6 +15,7 @@ use crate::run::BACKOFF;
 use crate::state::{self, RunState};
 use agent_core::digest::Digest;
 use agent_runtime::crash_guard;
+use agent_runtime::task::spawn_blocking;
 use agent_tls::proxy::ProxySettings;
 use std::fmt;
 use std::path::PathBuf;
@@ -340,7 +341,7 @@ fn compile_ahead_of_time(_: &[u8], _: Target) -> Result<Vec<u8>, LoadError> {
 async fn run_blocking_load<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, LoadError> + Send + 'static,
 ) -> Result<T, LoadError> {
-    let done = tokio::task::spawn_blocking(work).await;
+    let done = spawn_blocking(work).await;
     done.unwrap_or_else(|error| Err(LoadError::DoesNotCompile(error.to_string())))
 }
 

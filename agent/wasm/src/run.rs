@@ -19,6 +19,7 @@ use crate::{Grants, Limits, RunReport, Usage};
 use agent_core::backoff::Backoff;
 use agent_core::digest::Digest;
 use agent_runtime::crash_guard;
+use agent_runtime::task::spawn_blocking;
 use std::collections::BTreeSet;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -223,7 +224,7 @@ async fn build_wasi_context(
     }
     if !grants.directories.is_empty() {
         let grants = grants.clone();
-        let opened = tokio::task::spawn_blocking(move || crate::directories::open(wasi, &grants.directories));
+        let opened = spawn_blocking(move || crate::directories::open(wasi, &grants.directories));
         wasi = match tokio::time::timeout(wall, opened).await {
             Ok(Ok(opened)) => opened?,
             Ok(Err(error)) => return Err(FailureKind::NotStarted(error.to_string()).into()),

@@ -11,6 +11,7 @@ use agent_api::Error;
 use agent_compat::goflag::FlagSpec;
 use agent_core::fleet::forward::{TIME_LIMIT_DEFAULT, Target, UPGRADE_PROTOCOL, parse_time_limit};
 use agent_runtime::env::Stream;
+use agent_runtime::task::spawn;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::io::{AsyncWrite, AsyncWriteExt, copy_bidirectional};
@@ -118,7 +119,7 @@ impl Forward<'_> {
     async fn serve_stdio(&self) -> Result<(), Failure> {
         let (mut from_target, to_target) = tokio::io::split(self.connect().await?);
         // The target's last output is still wanted if the target no longer reads, so the result is ignored.
-        tokio::spawn(send_standard_input(to_target));
+        spawn(send_standard_input(to_target));
         let copied = tokio::io::copy(&mut from_target, &mut tokio::io::stdout()).await;
         copied.map(drop).map_err(|error| self.failure(error))
     }

@@ -10,9 +10,9 @@ use agent_core::acl::node_token::{HubGrants, Needs, NodeTokens};
 use agent_core::fleet::Labels;
 use agent_core::state::tables::Index;
 use agent_runtime::durable_file;
+use agent_runtime::task::spawn_blocking;
 use arc_swap::ArcSwap;
 use tokio::sync::{Mutex, watch};
-use tokio::task::spawn_blocking;
 
 use super::{AccessControl, TokenUse};
 

@@ -6,6 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use agent_runtime::mirrored;
+use agent_runtime::task::spawn_blocking;
 use agent_tls::{CaCoverage, IssuedCertificate};
 
 /// The PEM header of a certificate.
@@ -52,7 +53,7 @@ impl CertificateFile {
     /// certificate that can be issued again.
     pub(crate) async fn load_or_warn(&self) -> Option<IssuedCertificate> {
         let file = self.clone();
-        let loaded = tokio::task::spawn_blocking(move || file.load()).await.ok()?;
+        let loaded = spawn_blocking(move || file.load()).await.ok()?;
         loaded
             .inspect_err(
                 |error| tracing::warn!(%error, "could not load this agent's stored certificate; ignoring the file"),
@@ -63,7 +64,7 @@ impl CertificateFile {
     /// Runs [`CertificateFile::store`] on a blocking thread. Logs a failure.
     pub async fn store_or_log_error(&self, issued: IssuedCertificate) {
         let file = self.clone();
-        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || file.store(&issued)).await {
+        if let Ok(Err(error)) = spawn_blocking(move || file.store(&issued)).await {
             tracing::error!(
                 %error,
                 "could not save this agent's certificate to disk; the certificate is in use but will be lost \

@@ -12,7 +12,7 @@ use agent_core::state::State;
 use agent_runtime::durable_file::add_file_name_to_error;
 use agent_runtime::env::Env;
 use agent_runtime::mirrored;
-use tokio::task::spawn_blocking;
+use agent_runtime::task::spawn_blocking;
 use tokio::time::sleep;
 
 use super::creation::{generate_ca, store_unless_present};

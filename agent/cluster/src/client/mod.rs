@@ -30,6 +30,7 @@ use agent_core::client::server_list::{Input, Output, ServerList};
 use agent_core::leader::reconcile::Presence;
 use agent_gossip::Status;
 use agent_runtime::env::Env;
+use agent_runtime::task::spawn;
 use agent_runtime::telemetry::{Counter, Metrics};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
@@ -368,7 +369,7 @@ pub async fn run(servers: Arc<Servers>, pool: GossipHandle, datacenter: String, 
                 Event::Stop => return,
                 Event::Pool => break,
                 Event::Failed => {}
-                Event::Forgotten => drop(tokio::spawn(announce_to_servers(pool.clone(), datacenter.clone()))),
+                Event::Forgotten => drop(spawn(announce_to_servers(pool.clone(), datacenter.clone()))),
                 Event::Due => servers.step(Input::Tick),
             }
         }

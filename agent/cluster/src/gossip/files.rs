@@ -12,6 +12,7 @@ use std::time::Duration;
 use agent_compat::go;
 use agent_gossip::{Key, KeyRing};
 use agent_runtime::mirrored;
+use agent_runtime::task::spawn_blocking;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use tokio::sync::watch;
@@ -171,7 +172,7 @@ pub(super) async fn persist_peers(
         };
         if is_news {
             let (files, to_store) = (files.clone(), text.clone());
-            let stored = tokio::task::spawn_blocking(move || files.store_peers(to_store.as_deref())).await;
+            let stored = spawn_blocking(move || files.store_peers(to_store.as_deref())).await;
             if let Err(error) = stored.unwrap_or_else(|error| Err(io::Error::other(error))) {
                 tracing::warn!(%error, "could not save the list of known members");
             }

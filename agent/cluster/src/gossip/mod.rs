@@ -31,6 +31,7 @@ use std::sync::Arc;
 use agent_core::local::LocalView;
 use agent_gossip::{Gossip, KeyRing};
 use agent_runtime::env::{Datagrams, Env, ListenAddress, Listener};
+use agent_runtime::task::{SpawnBoxed, spawn_blocking};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use tokio::sync::{mpsc, watch};
@@ -149,9 +150,9 @@ pub async fn start(
     let limits = Arc::new(streams::Limits::default());
     let (arriving, arrivals) = streams::inbound_frame_channel();
     let network = Arc::clone(&env.network);
-    tasks.spawn(streams::accept(bound.listener, arriving, Arc::clone(&limits), stop.clone()));
+    tasks.spawn_boxed(streams::accept(bound.listener, arriving, Arc::clone(&limits), stop.clone()));
     if let Some(files) = files.clone() {
-        tasks.spawn(files::persist_peers(files, changed, settings.rejoin_after_leave));
+        tasks.spawn_boxed(files::persist_peers(files, changed, settings.rejoin_after_leave));
     }
     let keys = files.filter(|_| settings.keyring_file);
     let parts = task::GossipTaskInputs {
@@ -163,16 +164,16 @@ pub async fn start(
         limits: Arc::clone(&limits),
         keys,
     };
-    tasks.spawn(task::run(parts, task::Publishers { roster, heard, peers, interest }, stop.clone()));
+    tasks.spawn_boxed(task::run(parts, task::Publishers { roster, heard, peers, interest }, stop.clone()));
     let handle = GossipHandle::new(requests, rosters, events, limits, network, port);
-    tasks.spawn(rejoin::rejoin(handle.clone(), peers_before));
+    tasks.spawn_boxed(rejoin::rejoin(handle.clone(), peers_before));
     Ok(handle)
 }
 
 /// Loads the peers of the previous run, for rejoining.
 async fn load_peers(files: Option<files::GossipFiles>) -> Vec<SocketAddr> {
     match files {
-        Some(files) => tokio::task::spawn_blocking(move || files.load_peers()).await.unwrap_or_default(),
+        Some(files) => spawn_blocking(move || files.load_peers()).await.unwrap_or_default(),
         None => Vec::new(),
     }
 }
@@ -183,7 +184,7 @@ async fn load_keys(settings: &PoolSettings, files: Option<files::GossipFiles>) -
     let Some(files) = files.filter(|_| settings.keyring_file) else {
         return Ok(KeyRing::new(configured));
     };
-    Ok(tokio::task::spawn_blocking(move || files.load_keys(configured)).await??)
+    Ok(spawn_blocking(move || files.load_keys(configured)).await??)
 }
 
 /// Creates the state machine's random number generator, with a full-size seed.

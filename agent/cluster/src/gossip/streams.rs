@@ -13,6 +13,7 @@ use std::time::Duration;
 use agent_compat::go;
 use agent_gossip::{FRAME_HEADER_BYTES, RESPONSE_FRAME_BYTES_MAX, frame_length};
 use agent_runtime::env::{Env, Listener, Stream};
+use agent_runtime::task::SpawnBoxed;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
@@ -116,7 +117,7 @@ pub(super) async fn accept(
                 }
                 *open.entry(address).or_default() += 1;
                 let (arrivals, limits) = (arrivals.clone(), Arc::clone(&limits));
-                streams.spawn(async move {
+                streams.spawn_boxed(async move {
                     serve(stream, from, arrivals, &limits).await;
                     address
                 });

@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering;
 
 use agent_gossip::{DATAGRAM_BYTES_MAX, Event, Gossip, Input, KeyReport, KeyRing, Output, RequestId, StreamId, Ticket};
 use agent_runtime::env::{Datagrams, Env};
+use agent_runtime::task::{SpawnBoxed, spawn_blocking};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 
@@ -180,7 +181,7 @@ impl Task {
                 Output::Datagram { to, bytes } => self.send(to, &bytes).await,
                 Output::OpenStream { stream, to, bytes, timeout } => {
                     let exchanged = streams::exchange(self.env.clone(), to, bytes, timeout, Arc::clone(&self.limits));
-                    self.dials.spawn(async move { (stream, exchanged.await) });
+                    self.dials.spawn_boxed(async move { (stream, exchanged.await) });
                 }
                 Output::Reply { request, bytes } => {
                     if let Some(answer) = self.waiting.streams.remove(&request) {
@@ -249,7 +250,7 @@ impl Task {
     /// Saves the keyring, so that keys are on disk before the change is acknowledged.
     async fn save_keyring(&self, ring: KeyRing) {
         let Some(files) = self.keys.clone() else { return };
-        let error = match tokio::task::spawn_blocking(move || files.store_keys(&ring)).await {
+        let error = match spawn_blocking(move || files.store_keys(&ring)).await {
             Ok(Ok(())) => return,
             Ok(Err(error)) => error.to_string(),
             Err(error) => error.to_string(),

@@ -11,7 +11,7 @@ use std::{fs, io};
 use agent_core::last_known::Record;
 use agent_runtime::durable_file::{add_file_name_to_error, checksum, read_bounded, remove_durably, replace_secret};
 use agent_runtime::env::BoxFuture;
-use tokio::task::spawn_blocking;
+use agent_runtime::task::spawn_blocking;
 
 const DIRECTORY_NAME: &str = "last-known";
 const VERSION: u8 = 1;

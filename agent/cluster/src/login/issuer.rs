@@ -8,6 +8,7 @@ use agent_core::acl::jwt::{Jwt, RemoteKeys};
 use agent_core::acl::key_cache::{KeyCache, MAX_AGE};
 use agent_core::acl::key_set::{KeySet, KeySetError, OidcDiscoveryDocument};
 use agent_runtime::env::Env;
+use agent_runtime::task::spawn;
 use agent_tls::fetch::{Client, FetchError, UrlError, append_path, parse_url, resolve_reference};
 use parking_lot::{Mutex, MutexGuard};
 use url::Url;
@@ -77,7 +78,7 @@ impl Issuer {
             // Fetch in a separate task. Otherwise a client could cancel the fetch by disconnecting, and so evade the
             // backoff.
             let (issuer, env, method) = (Arc::clone(&self), env.clone(), method.to_owned());
-            let refresh = tokio::spawn(async move {
+            let refresh = spawn(async move {
                 issuer.refresh(&env, &method, due).await;
                 drop(turn);
             });

@@ -14,6 +14,7 @@ use agent_core::state::tables::Collection;
 use agent_core::store::Watch;
 use agent_core::watch::Topic;
 use agent_raft::{Leadership, ReadMode};
+use agent_runtime::task::SpawnBoxed;
 use tokio::sync::watch;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, sleep, sleep_until};
@@ -62,10 +63,10 @@ pub(super) async fn run(deps: Arc<Deps>, name: String, settings: NotifierSetting
         let (now, state) = (deps.env.now(), deps.store.snapshot());
         let ops = machine.plan(now, deps.env.clock.wall_ms(), &state);
         if let Some(message) = machine.start_delivery(now, &state) {
-            delivery.spawn(deliver(Arc::clone(&deps), name.clone(), leadership.clone(), message));
+            delivery.spawn_boxed(deliver(Arc::clone(&deps), name.clone(), leadership.clone(), message));
         }
         if let Some(alerts) = machine.start_repeat(now, &state) {
-            repetition.spawn(repeat(Arc::clone(&deps), name.clone(), leadership.clone(), alerts));
+            repetition.spawn_boxed(repeat(Arc::clone(&deps), name.clone(), leadership.clone(), alerts));
         }
         drop(state);
         deps.notifiers.activity().progress.insert(name.clone(), machine.progress());

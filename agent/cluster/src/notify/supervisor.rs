@@ -12,6 +12,7 @@ use agent_core::store::Store;
 use agent_core::watch::Topic;
 use agent_raft::{Consensus, Leadership};
 use agent_runtime::env::Env;
+use agent_runtime::task::SpawnBoxed;
 use agent_runtime::telemetry::Metrics;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -131,7 +132,12 @@ impl LeadershipTerm {
         for (name, settings) in declared {
             self.runners.entry(name.clone()).or_insert_with(|| {
                 let mut task = JoinSet::new();
-                task.spawn(runner::run(Arc::clone(deps), name.clone(), settings.clone(), self.leadership.clone()));
+                task.spawn_boxed(runner::run(
+                    Arc::clone(deps),
+                    name.clone(),
+                    settings.clone(),
+                    self.leadership.clone(),
+                ));
                 task
             });
         }

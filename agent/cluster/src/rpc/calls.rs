@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use agent_runtime::env::Stream;
+use agent_runtime::task::spawn;
 use bytes::Bytes;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{Semaphore, mpsc, oneshot};
@@ -96,7 +97,7 @@ impl ClientConnection {
     pub fn start(stream: Box<dyn Stream>) -> Arc<ClientConnection> {
         let calls = PendingCalls { last_id: 0, waiting: BTreeMap::new(), is_closing: false };
         let shared = Arc::new(Shared { link: Link::new(calls), is_closed: AtomicBool::new(false) });
-        tokio::spawn(drive_connection(shared.clone(), stream));
+        spawn(drive_connection(shared.clone(), stream));
         Arc::new(ClientConnection { shared, places: Semaphore::new(REQUESTS_PER_CONNECTION_MAX) })
     }
 

@@ -12,6 +12,7 @@ use agent_core::subscription::{Base, Poll, Subject};
 use agent_http::message::authorize::Authorizer;
 use agent_http::message::response::{Content, names};
 use agent_http::message::{Request, Response};
+use agent_runtime::task::{spawn, spawn_blocking};
 use agent_runtime::telemetry::Counter;
 use bytes::Bytes;
 use hyper::header::AGE;
@@ -52,7 +53,7 @@ pub(super) struct Poller {
 impl Poller {
     pub fn spawn(views: &Arc<Views>, key: &Arc<ViewKey>, slot: &Arc<Notify>, upstream: &Upstream) -> AbortHandle {
         let (views, key, upstream) = (Arc::clone(views), Arc::clone(key), upstream.clone());
-        tokio::spawn(Poller { views, key, slot: Arc::downgrade(slot), upstream }.run()).abort_handle()
+        spawn(Poller { views, key, slot: Arc::downgrade(slot), upstream }.run()).abort_handle()
     }
 
     fn slot<'a>(&self, table: &'a mut ViewTable) -> Option<&'a mut ViewSlot> {
@@ -205,7 +206,7 @@ impl Poller {
             let apply = move || decode_and_apply_update(&views, &subject, base.as_deref(), &message);
             let applied = match is_small {
                 true => apply(),
-                false => tokio::task::spawn_blocking(apply).await.map_err(PollError::lasting_rejection)?,
+                false => spawn_blocking(apply).await.map_err(PollError::lasting_rejection)?,
             };
             match applied? {
                 Some(view) => return Ok((view, headers)),

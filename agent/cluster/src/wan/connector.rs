@@ -12,6 +12,7 @@ use agent_core::fleet::wire::UPLINK_TEST_CLOSE_REASON;
 use agent_core::wan::pool::Status;
 use agent_core::wan::{DialReason, DialSchedule, Outcome, Server, Target};
 use agent_runtime::accept::{ConnectionSlot, ConnectionsPerAddress};
+use agent_runtime::task::{SpawnBoxed, spawn_blocking};
 use agent_tls::{ConfigError, WanTls};
 use agent_uplink::reset_key::ResetKeyError;
 use agent_uplink::{Dialer, EndpointError, IncomingConnection, QuicEndpoint, Uplink, reset_key};
@@ -164,7 +165,7 @@ impl Connector {
         };
         let settings = &wan.settings;
         let (data_dir, env) = (settings.data_dir.clone(), wan.env.clone());
-        let key = tokio::task::spawn_blocking(move || reset_key::load(data_dir.as_deref(), &env));
+        let key = spawn_blocking(move || reset_key::load(data_dir.as_deref(), &env));
         let key = key.await??;
         let quic = QuicEndpoint::listen(&wan.env, settings.bind, &settings.allowed, &tls, &key)
             .map_err(|error| StartError::Listen { address: settings.bind, error })?;
@@ -180,11 +181,11 @@ impl Connector {
         let _ = wan.links.set(Arc::downgrade(&links));
         wan.opened.send_replace(Some(settings.bind.port()));
         let mut tasks = JoinSet::new();
-        tasks.spawn(Arc::clone(&links).run_timers());
-        tasks.spawn(Arc::clone(wan).enforce_exclusions(Arc::clone(&links)));
-        tasks.spawn(Arc::clone(&links.fleet).run(Arc::clone(&links)));
+        tasks.spawn_boxed(Arc::clone(&links).run_timers());
+        tasks.spawn_boxed(Arc::clone(wan).enforce_exclusions(Arc::clone(&links)));
+        tasks.spawn_boxed(Arc::clone(&links.fleet).run(Arc::clone(&links)));
         if settings.peering_enabled {
-            tasks.spawn(super::peers::maintain_peer_connections(Arc::clone(&links)));
+            tasks.spawn_boxed(super::peers::maintain_peer_connections(Arc::clone(&links)));
         }
         let (dials, inbound) = (JoinSet::new(), JoinSet::new());
         Ok(Connector {
@@ -207,7 +208,7 @@ impl Connector {
         self.schedule.set_members(&local_servers_to_dial(&self.links), &remote_servers(&self.links));
         let is_excluded = |datacenter: &str| self.links.exclusion(datacenter).is_some();
         for target in self.schedule.take_due_targets(self.links.env.now(), &self.links.neighbors(), &is_excluded) {
-            self.dials.spawn(dial(Arc::clone(&self.links), self.quic.dialer(), Arc::clone(&self.tls), target));
+            self.dials.spawn_boxed(dial(Arc::clone(&self.links), self.quic.dialer(), Arc::clone(&self.tls), target));
         }
         self.links.failures.store(Arc::new(self.schedule.failures()));
         self.schedule.deadline().map(|at| self.links.env.deadline(at))
@@ -239,7 +240,7 @@ impl Connector {
         match result {
             Ok((OutboundPeer { server, new_ca }, uplink)) => {
                 if let Some(ca) = new_ca {
-                    self.tasks.spawn(store_inviter_ca(
+                    self.tasks.spawn_boxed(store_inviter_ca(
                         Arc::clone(&self.links),
                         uplink.clone(),
                         Arc::clone(&server.datacenter),
@@ -256,14 +257,14 @@ impl Connector {
     /// Serves an inbound connection.
     fn serve_inbound(&mut self, peer: InboundPeer, uplink: Uplink) {
         match peer {
-            InboundPeer::Site(serving) => _ = self.sites.spawn(serving),
+            InboundPeer::Site(serving) => _ = self.sites.spawn_boxed(serving),
             _ if self.tasks.len() >= LINKS_MAX => uplink.close("this server has too many WAN connections"),
             InboundPeer::Server(server, cluster) => {
                 self.serve_pool_connection(&server, uplink, Direction::Inbound(cluster))
             }
             InboundPeer::Peer(name, peering) => {
                 let links = Arc::clone(&self.links);
-                self.tasks.spawn(async move {
+                self.tasks.spawn_boxed(async move {
                     let server = uplink.address().to_string();
                     let cause =
                         super::peers::serve_peer_connection(&links, (&name, &peering), &server, uplink, false).await;
@@ -277,13 +278,14 @@ impl Connector {
     fn serve_pool_connection(&mut self, server: &Server, uplink: Uplink, direction: Direction) {
         self.links.add(server, uplink.clone(), direction);
         if server.is_legacy() {
-            self.tasks.spawn(Arc::clone(&self.links).poll_legacy_neighbor(Arc::clone(&server.name), uplink.clone()));
+            self.tasks
+                .spawn_boxed(Arc::clone(&self.links).poll_legacy_neighbor(Arc::clone(&server.name), uplink.clone()));
         }
         if *server.datacenter == self.links.identity.datacenter {
-            self.tasks.spawn(Arc::clone(&self.links.fleet).follow_sibling(uplink.clone()));
+            self.tasks.spawn_boxed(Arc::clone(&self.links.fleet).follow_sibling(uplink.clone()));
         }
         let (links, name, datacenter) = (Arc::clone(&self.links), Arc::clone(&server.name), server.datacenter.clone());
-        self.tasks.spawn(async move {
+        self.tasks.spawn_boxed(async move {
             let since = Instant::now();
             let serving = async {
                 tokio::select! {
@@ -322,7 +324,7 @@ impl Connector {
             .filter(|_| has_capacity)
         {
             Some(slot) => {
-                _ = self.inbound.spawn(accept_and_authenticate(
+                _ = self.inbound.spawn_boxed(accept_and_authenticate(
                     Arc::clone(&self.links),
                     Arc::clone(&self.tls),
                     incoming,
@@ -375,7 +377,7 @@ impl Connector {
         let servers: Vec<_> = self.links.neighbors().into_iter().collect();
         if !servers.is_empty() {
             let position = (self.links.env.random.u64() % servers.len() as u64) as usize;
-            self.tasks.spawn(Arc::clone(&self.links).sync(Arc::clone(&servers[position])));
+            self.tasks.spawn_boxed(Arc::clone(&self.links).sync(Arc::clone(&servers[position])));
         }
     }
 }

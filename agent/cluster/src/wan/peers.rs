@@ -20,6 +20,7 @@ use agent_core::state::tables::Collection;
 use agent_core::watch::Topic;
 use agent_http::message::Request;
 use agent_runtime::env::Stream;
+use agent_runtime::task::SpawnBoxed;
 use agent_tls::WanTls;
 use agent_uplink::{Dialer, Uplink};
 use base64::Engine;
@@ -233,7 +234,8 @@ pub(super) async fn maintain_peer_connections(links: Arc<Links>) {
             stays
         });
         for target in wanted {
-            let reach = |target: &PeerDialTarget| tasks.spawn(maintain_connection(Arc::clone(&links), target.clone()));
+            let reach =
+                |target: &PeerDialTarget| tasks.spawn_boxed(maintain_connection(Arc::clone(&links), target.clone()));
             reached.entry(target).or_insert_with_key(reach);
         }
         while tasks.try_join_next().is_some() {}

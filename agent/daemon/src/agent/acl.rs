@@ -14,7 +14,7 @@ use agent_endpoints::acl::{PrimaryOverWan, create_configured_token};
 use agent_endpoints::read::{Consistency, barrier};
 use agent_http::message::ApiError;
 use agent_runtime::durable_file::replace_secret;
-use tokio::task::spawn_blocking;
+use agent_runtime::task::spawn_blocking;
 use tokio::time::sleep;
 
 /// An empty file in the data directory. Its absence identifies the first start after an upgrade from 0.6 or earlier.

@@ -8,6 +8,7 @@ use std::net::{IpAddr, UdpSocket};
 use std::time::Duration;
 
 use agent_compat::goflag::ParsedFlags;
+use agent_runtime::task::spawn_blocking;
 use tokio::time::interval;
 
 use super::host_addresses::HostAddressWatcher;
@@ -43,7 +44,7 @@ async fn wait_for_replacement_address(given: &ParsedFlags, current: IpAddr) -> I
     let mut addresses = HostAddressWatcher::listen();
     loop {
         // Keep the advertised address while the host has it, even if the host gains another address.
-        let is_gone = tokio::task::spawn_blocking(move || is_address_unassigned(current)).await.unwrap_or(false);
+        let is_gone = spawn_blocking(move || is_address_unassigned(current)).await.unwrap_or(false);
         if is_gone && let Some(address) = resolve_advertise_address(given).await.filter(|address| *address != current) {
             return address;
         }
@@ -54,7 +55,7 @@ async fn wait_for_replacement_address(given: &ParsedFlags, current: IpAddr) -> I
 /// Returns the address that an agent starting now would advertise.
 async fn resolve_advertise_address(given: &ParsedFlags) -> Option<IpAddr> {
     let given = given.clone();
-    tokio::task::spawn_blocking(move || config::current_advertise_address(&given)).await.ok().flatten()
+    spawn_blocking(move || config::current_advertise_address(&given)).await.ok().flatten()
 }
 
 /// Whether an address is not assigned to this host.

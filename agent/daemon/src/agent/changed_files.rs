@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use agent_compat::goflag::ParsedFlags;
 use agent_runtime::file_watch::FileWatch;
+use agent_runtime::task::SpawnBoxed;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
@@ -35,7 +36,7 @@ impl ConfigFileWatcher {
             };
             match watch {
                 Ok(watch) => {
-                    watches.spawn(forward_changes(watch, sender.clone()));
+                    watches.spawn_boxed(forward_changes(watch, sender.clone()));
                 }
                 Err(error) => {
                     tracing::warn!(path = %path.display(), %error, "cannot watch this file for automatic reloads: \

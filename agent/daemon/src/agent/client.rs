@@ -9,6 +9,7 @@ use agent_cluster::client::{self, CatalogViaServers, Servers};
 use agent_cluster::rpc;
 use agent_endpoints::{AgentApi, ClientApi};
 use agent_runtime::env::Env;
+use agent_runtime::task::SpawnBoxed;
 use agent_runtime::telemetry::Metrics;
 use agent_tls::AgentTls;
 
@@ -69,7 +70,7 @@ impl ClientParts {
             };
             running.spawn_until_stopped(renewal::run(deps, settings.issued.clone()));
         }
-        running.tasks.spawn(client::run(Arc::clone(&servers), pool, datacenter, running.until_stopped()));
+        running.tasks.spawn_boxed(client::run(Arc::clone(&servers), pool, datacenter, running.until_stopped()));
         Arc::new(ClientApi { agent, servers })
     }
 }

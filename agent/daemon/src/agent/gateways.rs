@@ -6,6 +6,7 @@ use std::sync::Arc;
 use agent_endpoints::Api;
 use agent_endpoints::mesh::AgentSource;
 use agent_proxy::{Gateway, GatewayCapacity, GatewaySpec};
+use agent_runtime::task::SpawnBoxed;
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
@@ -34,7 +35,7 @@ pub async fn supervise(api: &Arc<Api>, settings: GatewaySettings, tasks: &mut Jo
                         let (host, key_directory) = (source.clone().into_host(), settings.key_directory.clone());
                         let (source, capacity) = (Arc::new(source), Arc::clone(&capacity));
                         let gateway = Gateway { spec, host, source, capacity, key_directory };
-                        tasks.spawn(gateway.run(async { stopped.await.unwrap_or_default() }));
+                        tasks.spawn_boxed(gateway.run(async { stopped.await.unwrap_or_default() }));
                     }
                     Err(error) => tracing::error!(service = known.service.id, error, "could not start the gateway"),
                 }

@@ -9,6 +9,7 @@ use agent_compat::goflag::ParsedFlags;
 use agent_runtime::control::ControlRequest;
 use agent_runtime::crash_log;
 use agent_runtime::notify::{ServiceManager, State};
+use agent_runtime::task::spawn_blocking;
 use rustix::process::Signal;
 use tokio::sync::Notify;
 use tokio::time::Interval;
@@ -193,7 +194,7 @@ impl MainLoop {
 
     async fn load_and_apply_config(&mut self, agent: &mut Agent) -> Result<(), String> {
         let given = self.given.clone();
-        let loaded = tokio::task::spawn_blocking(move || config::load(&given)).await;
+        let loaded = spawn_blocking(move || config::load(&given)).await;
         let LoadedConfig { config, warnings, ignored, definitions, watches, templates, invalid_sidecars } = loaded
             .map_err(|error| format!("could not read the configuration: {error}"))?
             .map_err(|error| error.with_hints())?;

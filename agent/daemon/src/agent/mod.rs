@@ -53,6 +53,7 @@ use agent_local::plugin::Plugins;
 use agent_local::sync::LocalHandle;
 use agent_runtime::control::ControlRequest;
 use agent_runtime::env::{BoxFuture, ListenAddress};
+use agent_runtime::task::SpawnBoxed;
 use agent_runtime::telemetry::{LogStream, Metrics};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -168,7 +169,7 @@ impl Agent {
     pub(crate) fn replace_watches(&mut self, watches: Vec<Watch>) {
         self.watches = JoinSet::new();
         for watch in watches {
-            self.watches.spawn(run_watch(OwnApi::new(Arc::clone(&self.api)), Arc::clone(&self.prober), watch));
+            self.watches.spawn_boxed(run_watch(OwnApi::new(Arc::clone(&self.api)), Arc::clone(&self.prober), watch));
         }
     }
 

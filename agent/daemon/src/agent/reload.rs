@@ -9,6 +9,7 @@ use agent_core::local::{Definitions, Input};
 use agent_endpoints::ReloadableSettings;
 use agent_local::sync::LocalError;
 use agent_runtime::crash_log;
+use agent_runtime::task::spawn_blocking;
 
 use super::start::assign_registration_token;
 use super::{Agent, settings};
@@ -101,7 +102,7 @@ impl Agent {
         self.api.diagnostics.set_allowed(is_allowed);
         if let Some(data_dir) = self.api.access.settings.data_dir.clone().filter(|_| is_allowed) {
             // The task logs its own failure.
-            let _ = tokio::task::spawn_blocking(move || crash_log::start(&data_dir, true)).await;
+            let _ = spawn_blocking(move || crash_log::start(&data_dir, true)).await;
         }
     }
 }

@@ -9,6 +9,7 @@ use agent_local::container_engine::Engine;
 use agent_local::containers::ContainerWatcher;
 use agent_local::sync::LocalHandle;
 use agent_runtime::env::{BoxFuture, Listener, hostname};
+use agent_runtime::task::SpawnBoxed;
 use agent_runtime::telemetry::collector::Collector;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
@@ -36,7 +37,7 @@ impl BackgroundTasks {
     /// Serves the HTTP API on the listeners.
     pub fn serve(&mut self, listeners: impl Iterator<Item = Box<dyn Listener>>, api: &Arc<Api>) {
         for listener in listeners {
-            self.tasks.spawn(agent_endpoints::server::serve(listener, Arc::clone(api), self.until_stopped()));
+            self.tasks.spawn_boxed(agent_endpoints::server::serve(listener, Arc::clone(api), self.until_stopped()));
         }
     }
 
@@ -71,13 +72,13 @@ impl BackgroundTasks {
 
     fn run_subscriptions(&mut self, api: &Arc<Api>) {
         let (api, stopped) = (Arc::clone(api), self.until_stopped());
-        self.tasks.spawn(async move { api.subscriptions.run(stopped).await });
+        self.tasks.spawn_boxed(async move { api.subscriptions.run(stopped).await });
     }
 
     /// Starts the task that keeps memory use below `limit_bytes`, if a limit is set.
     fn enforce_memory_limit(&mut self, limit_bytes: Option<u64>, api: &Arc<Api>, dns: &DnsServer) {
         if let Some(limit_bytes) = limit_bytes {
-            self.tasks.spawn(enforce_memory_limit(
+            self.tasks.spawn_boxed(enforce_memory_limit(
                 limit_bytes,
                 Arc::clone(api),
                 dns.cache_evictor(),
@@ -126,7 +127,7 @@ impl BackgroundTasks {
         supervise: impl for<'a> FnOnce(&'a Arc<Api>, &'a mut JoinSet<()>) -> BoxFuture<'a, ()> + Send + 'static,
     ) {
         let (api, stopped) = (Arc::clone(api), self.until_stopped());
-        self.tasks.spawn(async move {
+        self.tasks.spawn_boxed(async move {
             let mut proxies = JoinSet::new();
             tokio::select! {
                 biased;
@@ -139,8 +140,12 @@ impl BackgroundTasks {
 
     /// Spawns a long-running task that is canceled when the agent stops.
     pub fn spawn_until_stopped(&mut self, work: impl Future<Output = ()> + Send + 'static) {
+        self.spawn_boxed_until_stopped(Box::pin(work));
+    }
+
+    fn spawn_boxed_until_stopped(&mut self, work: BoxFuture<'static, ()>) {
         let stopped = self.until_stopped();
-        self.tasks.spawn(async move {
+        self.tasks.spawn_boxed(async move {
             tokio::select! {
                 biased;
                 () = stopped => {}

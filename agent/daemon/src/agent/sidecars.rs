@@ -9,6 +9,7 @@ use agent_core::local::{LocalService, LocalView};
 use agent_endpoints::Api;
 use agent_endpoints::mesh::AgentSource;
 use agent_proxy::{ProxySpec, run_sidecar};
+use agent_runtime::task::SpawnBoxed;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -27,7 +28,7 @@ pub(super) async fn supervise(api: &Arc<Api>, tasks: &mut JoinSet<()>) {
             let key = (known.service.id.clone(), spec.service.clone(), known.token.clone());
             let tx = before.remove(&key).unwrap_or_else(|| {
                 let (tx, rx) = watch::channel(spec.clone());
-                tasks.spawn(run_sidecar(AgentSource::new(Arc::clone(api), &known.token).into_host(), rx));
+                tasks.spawn_boxed(run_sidecar(AgentSource::new(Arc::clone(api), &known.token).into_host(), rx));
                 tx
             });
             if *tx.borrow() != spec {

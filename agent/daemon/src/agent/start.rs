@@ -21,12 +21,13 @@ use agent_local::sync::{self, LocalHandle};
 use agent_runtime::control::{self, ControlHandle};
 use agent_runtime::env::Env;
 use agent_runtime::release_files::FileStore;
+use agent_runtime::task::{SpawnBoxed, spawn, spawn_blocking};
 use agent_runtime::telemetry::Metrics;
 use agent_tls::{AgentTls, PortTls};
 use arc_swap::ArcSwap;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
-use tokio::task::{JoinSet, spawn_blocking};
+use tokio::task::JoinSet;
 
 use super::fleet::{HubDefinitions, StoredHubDefinitions};
 use super::listeners::{Listeners, listener_addresses, warn_loopback_unavailable};
@@ -51,7 +52,7 @@ impl Agent {
         let prepared = RoleResources::open(&settings, &env, metrics, Arc::clone(agent_tls), access).await?;
         let views = create_views(&settings, &env, metrics);
         let last_known = last_known::load(&settings, &env, &*parts.disks).await;
-        let last_known_writer = last_known.clone().map(|store| AbortOnDropTask(tokio::spawn(store.run())));
+        let last_known_writer = last_known.clone().map(|store| AbortOnDropTask(spawn(store.run())));
         let dns_fallback = last_known.clone().and_then(|store| last_known::dns_fallback(&settings, store, access));
         let dns =
             start_dns(&settings, &env, &prepared, (metrics, access, &views), &https_tls, dns_fallback.clone()).await?;
@@ -302,6 +303,6 @@ async fn start_local(
     .await
     .map_err(AgentError::Definitions)?;
     // The API is not served yet, so every request sees all definitions.
-    running.tasks.spawn(AbortOnDropTask(sync).wait_for_exit());
+    running.tasks.spawn_boxed(AbortOnDropTask(sync).wait_for_exit());
     Ok(local)
 }

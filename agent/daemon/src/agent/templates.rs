@@ -8,10 +8,11 @@ use agent_api::template_state::TemplateStates;
 use agent_core::digest::Digest;
 use agent_endpoints::own_api::OwnApi;
 use agent_runtime::sockaddr::evaluate_for_this_host;
+use agent_runtime::task::{spawn, spawn_blocking};
 use agent_runtime::telemetry::Level;
 use agent_template::{Control, Exit, Renderers, Runner, Settings, SystemHost};
 use tokio::sync::mpsc;
-use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::task::JoinHandle;
 
 use super::fleet::RevisionFence;
 use super::template_source::{AgentRenderer, AgentSource};
@@ -47,7 +48,7 @@ impl Templates {
         let sources = template_source_digests(&settings).await;
         let settings = Arc::new(settings);
         let (controls, ordered) = mpsc::channel(1);
-        let task = tokio::spawn(run_template_runner_loop(Arc::clone(&settings), api, states, fence, ordered));
+        let task = spawn(run_template_runner_loop(Arc::clone(&settings), api, states, fence, ordered));
         Templates { settings, sources, controls, task }
     }
 

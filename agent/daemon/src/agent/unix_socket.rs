@@ -7,6 +7,7 @@ use std::path::Path;
 
 use agent_runtime::accounts;
 use agent_runtime::env::ListenAddress;
+use agent_runtime::task::spawn_blocking;
 
 use crate::config::UnixSockets;
 
@@ -56,7 +57,7 @@ async fn with_socket_path(
         ListenAddress::Tcp(_) => Ok(()),
         ListenAddress::Unix(path) => {
             let path = path.clone();
-            tokio::task::spawn_blocking(move || act(&path)).await.map_err(io::Error::other)?
+            spawn_blocking(move || act(&path)).await.map_err(io::Error::other)?
         }
     }
 }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use agent_core::auto_join::{PodQuery, pods};
 use agent_runtime::env::Env;
+use agent_runtime::task::spawn_blocking;
 use agent_tls::fetch::append_path;
 use serde_json::{Value, json};
 use url::Url;
@@ -29,7 +30,7 @@ const WARNINGS_MAX: usize = 10;
 /// rotates service account tokens.
 pub(super) async fn pod_addresses(query: &PodQuery) -> Result<Vec<String>, String> {
     let kubeconfig = query.kubeconfig.clone();
-    let server = tokio::task::spawn_blocking(move || ApiServer::find(&kubeconfig)).await;
+    let server = spawn_blocking(move || ApiServer::find(&kubeconfig)).await;
     let server = server.map_err(|error| error.to_string())??;
     let listed = tokio::time::timeout(TIMEOUT, list(&server, query)).await;
     listed

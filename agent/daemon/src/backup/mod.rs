@@ -16,6 +16,7 @@ use agent_core::watch::Topic;
 use agent_endpoints::ServerApi;
 use agent_endpoints::read::{Consistency, barrier};
 use agent_endpoints::snapshot::status::BackupStatus;
+use agent_runtime::task::spawn_blocking;
 use agent_template::run_shell_line;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -133,5 +134,5 @@ async fn run_on_directory<T: Send + 'static>(
     work: impl FnOnce(&Directory) -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     let directory = Arc::clone(directory);
-    tokio::task::spawn_blocking(move || work(&directory)).await?
+    spawn_blocking(move || work(&directory)).await?
 }

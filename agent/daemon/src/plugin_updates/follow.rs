@@ -12,6 +12,7 @@ use agent_core::local;
 use agent_core::plugin::rollout::{Input, Output, Rollout};
 use agent_core::plugin::saved::{Rejection, SavedState};
 use agent_local::plugin::{LoadFailure, PluginSlot};
+use agent_runtime::task::SpawnBoxed;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, sleep_until};
 
@@ -168,7 +169,7 @@ impl UpdateLoop {
         (self.work, self.candidate) = (JoinSet::new(), None);
         let offer = self.offered.clone().expect("a plugin version is loaded only after its source offered it");
         let (deps, slot) = (self.deps.clone(), Arc::clone(&self.slot));
-        self.work.spawn(async move { TaskResult::Loaded(version, offer::load(&deps, &slot, &offer).await) });
+        self.work.spawn_boxed(async move { TaskResult::Loaded(version, offer::load(&deps, &slot, &offer).await) });
     }
 
     fn start_trial(&mut self, version: Digest) {
@@ -176,7 +177,7 @@ impl UpdateLoop {
         let candidate = self.candidate.as_ref().expect("a plugin version is loaded before its trial");
         let (slot, candidate) = (Arc::clone(&self.slot), Arc::clone(&candidate.version));
         let trial = trial::Trial::new(&self.deps, &slot.name);
-        self.work.spawn(async move { TaskResult::Tried(version, trial.run(&slot, &active, &candidate).await) });
+        self.work.spawn_boxed(async move { TaskResult::Tried(version, trial.run(&slot, &active, &candidate).await) });
     }
 
     async fn activate_candidate(&mut self) {

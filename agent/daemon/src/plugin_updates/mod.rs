@@ -20,6 +20,7 @@ use agent_endpoints::Api;
 use agent_endpoints::plugin::fetch::Fetcher;
 use agent_endpoints::plugin::reporter;
 use agent_local::plugin::Plugins;
+use agent_runtime::task::SpawnBoxed;
 use agent_wasm::PLATFORM;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
@@ -54,12 +55,12 @@ impl Deps {
 /// Starts an update loop for each declared plugin, and deletes the saved state of all other plugins.
 pub fn spawn_update_loops(deps: &Deps, tasks: &mut JoinSet<()>) {
     let slots = deps.plugins.slots();
-    tasks.spawn(deps.store.clone().retain(slots.keys().cloned().collect()));
+    tasks.spawn_boxed(deps.store.clone().retain(slots.keys().cloned().collect()));
     for slot in slots.values() {
-        tasks.spawn(follow::run_update_loop(deps.clone(), Arc::clone(slot)));
+        tasks.spawn_boxed(follow::run_update_loop(deps.clone(), Arc::clone(slot)));
     }
     if !slots.is_empty() {
         let report = move || slots.values().map(|slot| (slot.store_name(), slot.status())).collect();
-        tasks.spawn(reporter::run(Arc::clone(&deps.api), report, Arc::clone(&deps.changed)));
+        tasks.spawn_boxed(reporter::run(Arc::clone(&deps.api), report, Arc::clone(&deps.changed)));
     }
 }

@@ -10,6 +10,7 @@ use agent_core::plugin::saved::{Artifact, Provenance, Trust, Version};
 use agent_local::plugin::settings::Origin;
 use agent_local::plugin::trust::signature_error_message;
 use agent_local::plugin::{LoadFailure, LoadedVersion, PluginSlot, VersionFile};
+use agent_runtime::task::spawn_blocking;
 use agent_wasm::{COMPILED_BYTES_MAX, Host};
 use bytes::Bytes;
 use flate2::Compression;
@@ -111,5 +112,5 @@ pub(super) fn read_bounded(reader: impl Read) -> io::Result<Vec<u8>> {
 pub(super) async fn run_blocking_io<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
-    tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
+    spawn_blocking(work).await.map_err(io::Error::other)?
 }

@@ -12,8 +12,8 @@ use agent_endpoints::Api;
 use agent_endpoints::fleet::release::discard;
 use agent_raft::disk::open::FORMAT_VERSION;
 use agent_runtime::env::BoxFuture;
+use agent_runtime::task::spawn_blocking;
 use tokio::sync::{Mutex, Notify};
-use tokio::task::spawn_blocking;
 
 use super::directory::ReleaseDirectory;
 use super::handover::Handover;

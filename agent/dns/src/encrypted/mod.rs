@@ -19,6 +19,7 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
+use agent_runtime::task::SpawnBoxed;
 use agent_tls::{PortTls, Protocols};
 use hickory_server::Server;
 use tokio::net::TcpListener;
@@ -85,7 +86,7 @@ pub(super) async fn start(
         let listener = TcpListener::bind(address).await.map_err(context)?;
         let behind = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.map_err(context)?;
         bound.push((protocol, listener.local_addr().map_err(context)?));
-        loops.spawn(front::relay(listener, behind.local_addr().map_err(context)?));
+        loops.spawn_boxed(front::relay(listener, behind.local_addr().map_err(context)?));
         let tls = certificate.config_sharing_certificate(alpn, protocols).map_err(io::Error::other)?;
         match protocol {
             "tls" => server.register_tls_listener_with_tls_config(behind, STREAM_IDLE_TIMEOUT, tls)?,
@@ -107,10 +108,10 @@ pub(super) async fn start(
             .map_err(io::Error::other)?;
         let endpoint = quic::listen(*address, tls).map_err(context)?;
         bound.push(("quic", endpoint.local_addr().map_err(context)?));
-        loops.spawn(quic::serve(endpoint, answers.clone()));
+        loops.spawn_boxed(quic::serve(endpoint, answers.clone()));
     }
     if !addresses.tls.is_empty() || !addresses.https.is_empty() {
-        loops.spawn(async move {
+        loops.spawn_boxed(async move {
             if let Err(error) = server.block_until_done().await {
                 tracing::error!(%error, "the DNS over TLS and HTTPS server has stopped");
             }

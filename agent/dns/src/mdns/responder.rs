@@ -6,6 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use agent_core::token_bucket::{Rate, TokenBucket};
 use agent_runtime::env::Env;
+use agent_runtime::task::spawn_blocking;
 use if_addrs::{IfAddr, Interface};
 use socket2::SockRef;
 
@@ -39,7 +40,7 @@ impl LinkState {
 
 /// Answers queries on the interfaces that exist now. `attributes` returns the `key=value` strings of the TXT record.
 pub async fn respond(env: &Env, announcement: &Announcement, attributes: impl Fn() -> Vec<String>) -> Infallible {
-    let interfaces = tokio::task::spawn_blocking(if_addrs::get_if_addrs).await;
+    let interfaces = spawn_blocking(if_addrs::get_if_addrs).await;
     let (links, mut states) = open_links(&interfaces.ok().and_then(Result::ok).unwrap_or_default());
     let mut buffer = vec![0; PACKET_BYTES_MAX];
     loop {

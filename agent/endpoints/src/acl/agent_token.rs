@@ -4,8 +4,8 @@ use agent_cluster::acl::TokenUse;
 use agent_core::local::Input;
 use agent_http::message::decode::{parse_json_body, string_field_or_empty};
 use agent_http::message::{ApiError, Request, Response};
+use agent_runtime::task::spawn_blocking;
 use hyper::StatusCode;
-use tokio::task::spawn_blocking;
 
 use super::require_acls_enabled;
 use crate::Api;

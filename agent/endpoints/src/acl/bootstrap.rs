@@ -11,9 +11,9 @@ use agent_core::state::tables::{Collection, Document, DocumentOp, Index};
 use agent_core::state::{Command, Reply};
 use agent_http::message::decode::{parse_first_json_value, string_field_or_empty};
 use agent_http::message::{ApiError, Request, Response};
+use agent_runtime::task::spawn_blocking;
 use hyper::StatusCode;
 use serde_json::json;
-use tokio::task::spawn_blocking;
 
 use super::{bad_request, require_acls_enabled, token};
 use crate::ServerApi;

@@ -7,6 +7,7 @@ use std::path::Path;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, Response};
 use agent_runtime::env::{Env, hostname};
+use agent_runtime::task::spawn_blocking;
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -30,7 +31,7 @@ struct HostView {
 
 async fn host(api: &Api, request: &Request) -> Result<Response, ApiError> {
     let env = api.env.clone();
-    let view = tokio::task::spawn_blocking(move || collect_host_view(&env)).await;
+    let view = spawn_blocking(move || collect_host_view(&env)).await;
     let view = view.map_err(ApiError::internal)?;
     Ok(Response::json(request, api.limits.pretty, &view))
 }

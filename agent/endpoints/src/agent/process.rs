@@ -3,6 +3,7 @@
 use agent_core::local::Input;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, Response};
+use agent_runtime::task::{spawn, spawn_blocking};
 use agent_runtime::telemetry::Level;
 use agent_runtime::telemetry::exposition::Gauge;
 use bytes::Bytes;
@@ -96,7 +97,7 @@ pub async fn collect_current_gauges(api: &Api) -> Vec<Gauge> {
         found.extend(gauges::gossip_pool_gauges(&stats, &counters, api.gossip.refused_stream_count()));
     }
     // Without procfs there are no memory gauges.
-    let status = tokio::task::spawn_blocking(|| std::fs::read_to_string("/proc/self/status")).await;
+    let status = spawn_blocking(|| std::fs::read_to_string("/proc/self/status")).await;
     found.extend(gauges::process_gauges(&status.ok().and_then(Result::ok).unwrap_or_default()));
     found
 }
@@ -109,7 +110,7 @@ async fn stream_log(api: &Api, request: &Request) -> Result<Response, ApiError> 
     let log = api.log.as_ref().ok_or_else(|| ApiError::internal("log streaming is not available on this agent"))?;
     let lines = log.subscribe_to_lines(level, request.has_parameter("logjson"));
     let (sender, chunks) = mpsc::channel(MONITOR_BUFFERED_LINES_MAX);
-    tokio::spawn(forward_log_lines(lines, sender));
+    spawn(forward_log_lines(lines, sender));
     let mut response = Response::stream(chunks);
     response.set_header("content-type", "text/plain; charset=utf-8");
     Ok(response)

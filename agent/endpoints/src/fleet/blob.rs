@@ -9,6 +9,7 @@ use agent_core::fleet::desired::store::{self, STORE_BYTES_MAX, Sweep};
 use agent_core::state::State;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, Response};
+use agent_runtime::task::spawn_blocking;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use hyper::StatusCode;
@@ -41,7 +42,7 @@ pub(super) async fn run_on_state<T: Send + 'static>(
     if bytes <= CHUNK_BYTES as u64 {
         return Ok(work(&state));
     }
-    tokio::task::spawn_blocking(move || work(&state)).await.map_err(ApiError::internal)
+    spawn_blocking(move || work(&state)).await.map_err(ApiError::internal)
 }
 
 /// Waits until this server's state is current, and rejects a write at a site. A site stores its hub's blobs in the same

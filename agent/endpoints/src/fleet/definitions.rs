@@ -10,6 +10,7 @@ use agent_core::state::tables::Collection;
 use agent_core::state::{QueryResult, State};
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, Response};
+use agent_runtime::task::spawn_blocking;
 
 use super::content::check_definition;
 use crate::ServerApi;
@@ -56,7 +57,7 @@ async fn run_on_bundle<T: Send + 'static>(state: Arc<State>, work: fn(&State) ->
     if state.documents_with_id_prefix(Collection::Blob, "").nth(INLINE_DECODE_DOCUMENTS_MAX).is_none() {
         return work(&state);
     }
-    match tokio::task::spawn_blocking(move || work(&state)).await {
+    match spawn_blocking(move || work(&state)).await {
         Ok(result) => result,
         Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
         // The runtime is shutting down.

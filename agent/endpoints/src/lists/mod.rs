@@ -17,6 +17,7 @@ use agent_core::state::tables::Index;
 use agent_core::state::{QueryResult, State};
 use agent_http::message::authorize::Authorizer;
 use agent_http::message::{ApiError, Request};
+use agent_runtime::task::spawn_blocking;
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{OwnedMutexGuard, Semaphore};
@@ -143,7 +144,7 @@ impl ListCache {
         let encode = move || EncodedList::from_whole_body(encode(&authorizer), authorizer.has_denied_access());
         let list = if is_large {
             let permit = Arc::clone(&self.blocking_thread).acquire_owned().await;
-            let encoded = tokio::task::spawn_blocking(move || (encode(), drop(permit)).0).await;
+            let encoded = spawn_blocking(move || (encode(), drop(permit)).0).await;
             encoded.map_err(|error| ApiError::internal(format!("could not encode the response: {error}")))?
         } else {
             encode()

@@ -14,6 +14,7 @@ use agent_core::state::plugin::{CHUNK_BYTES, FILE_BYTES_MAX};
 use agent_core::state::tables::PluginVersion;
 use agent_local::plugin::trust::signature_error_message;
 use agent_runtime::env::Env;
+use agent_runtime::task::spawn_blocking;
 use bytes::Bytes;
 
 use super::files::PluginDiskCache;
@@ -174,7 +175,7 @@ impl Fetcher {
         }
         let bytes = download(&self.client, file, range).await?;
         let hashed = bytes.clone();
-        let found = tokio::task::spawn_blocking(move || Digest::of(&hashed)).await;
+        let found = spawn_blocking(move || Digest::of(&hashed)).await;
         let found = found.map_err(|error| unavailable_error(&error.to_string()))?;
         if found != digest {
             return Err(unavailable_error(&format!(

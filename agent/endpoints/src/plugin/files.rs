@@ -15,6 +15,7 @@ use agent_core::state::plugin::FILE_BYTES_MAX;
 use agent_core::state::tables::UnixMs;
 use agent_runtime::durable_file::add_file_name_to_error;
 use agent_runtime::mirrored;
+use agent_runtime::task::spawn_blocking;
 use bytes::Bytes;
 
 /// The maximum number of cached files.
@@ -48,7 +49,7 @@ impl PluginDiskCache {
             let _ = fs::remove_file(&path);
             None
         };
-        tokio::task::spawn_blocking(read).await.ok().flatten()
+        spawn_blocking(read).await.ok().flatten()
     }
 
     /// Caches a file, and evicts the least recently used ones if there are too many.
@@ -78,7 +79,7 @@ impl PluginDiskCache {
     /// The cached record of a plugin.
     pub async fn record(&self, name: &str) -> Option<Vec<u8>> {
         let path = self.record_path(name);
-        tokio::task::spawn_blocking(move || mirrored::read(&path).ok()).await.ok().flatten()
+        spawn_blocking(move || mirrored::read(&path).ok()).await.ok().flatten()
     }
 
     /// Caches a plugin's record. Skips the write if the record is unchanged.
@@ -115,7 +116,7 @@ impl PluginDiskCache {
 }
 
 async fn run_blocking(work: impl FnOnce() -> io::Result<()> + Send + 'static) -> io::Result<()> {
-    tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
+    spawn_blocking(work).await.map_err(io::Error::other)?
 }
 
 fn read(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {

@@ -18,6 +18,7 @@ pub(super) use save::verify_relayed_archive;
 
 use agent_http::message::ApiError;
 use agent_http::message::authorize::{Access, Resource};
+use agent_runtime::task::spawn_blocking;
 
 use super::routes::{Route, route};
 
@@ -36,6 +37,6 @@ pub(super) const ROUTES: &[Route] = &[
 async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, String> + Send + 'static,
 ) -> Result<T, ApiError> {
-    let done = tokio::task::spawn_blocking(work).await;
+    let done = spawn_blocking(work).await;
     done.map_err(|error| error.to_string()).and_then(|result| result).map_err(ApiError::internal)
 }

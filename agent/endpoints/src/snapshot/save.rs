@@ -10,6 +10,7 @@ use agent_api::snapshot::archive;
 use agent_core::state::QueryResult;
 use agent_http::message::response::{Chunks, Content};
 use agent_http::message::{ApiError, Request, Response};
+use agent_runtime::task::spawn;
 use bytes::Bytes;
 use futures_util::stream::unfold;
 use hyper::header::CONTENT_LENGTH;
@@ -123,7 +124,7 @@ fn body_from_writer(write: impl FnOnce(&mut dyn Write) -> io::Result<()> + Send 
     let (tx, rx) = mpsc::channel(16);
     let mut pipe = ChannelWriter { tx, runtime: Handle::current() };
     let warn = |error: io::Error| tracing::warn!(%error, "could not send the snapshot");
-    tokio::spawn(async move {
+    spawn(async move {
         let permit = tokio::select! {
             biased;
             () = pipe.tx.closed() => return,

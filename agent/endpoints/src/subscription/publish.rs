@@ -9,6 +9,7 @@ use agent_core::subscription::{NAME_BYTES_MAX, Poll, Subject};
 use agent_core::watch::Topic;
 use agent_http::message::{ApiError, Request, Response};
 use agent_runtime::env::Env;
+use agent_runtime::task::spawn_blocking;
 use hyper::StatusCode;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, Semaphore};
@@ -74,7 +75,7 @@ impl Publications {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, ApiError> {
         let _turn = self.large_updates.acquire().await;
-        let result = tokio::task::spawn_blocking(work).await;
+        let result = spawn_blocking(work).await;
         result.map_err(|error| ApiError::internal(format!("could not compute the update of a view: {error}")))
     }
 }

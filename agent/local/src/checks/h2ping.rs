@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use agent_core::health::spec::{Outcome, TlsOptions};
+use agent_runtime::task::SpawnBoxed;
 use agent_tls::TlsConnector;
 use bytes::Bytes;
 use h2::Ping;
@@ -54,7 +55,7 @@ async fn start_http2_session<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>
     let (requests, mut connection): (_, Connection<S>) = handshake.map_err(|e| OpenError::Http2(e.to_string()))?;
     let ping_pong = connection.ping_pong();
     let mut driver = JoinSet::new();
-    driver.spawn(async move {
+    driver.spawn_boxed(async move {
         // Pending requests observe a connection error themselves.
         let _ = connection.await;
     });

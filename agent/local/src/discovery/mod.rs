@@ -13,6 +13,7 @@ use agent_core::discovery::{Reconciler, remove_undeclared};
 use agent_core::local::Input;
 use agent_core::state::tables::UnixMs;
 use agent_runtime::env::Env;
+use agent_runtime::task::SpawnBoxed;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::task::JoinSet;
 
@@ -99,7 +100,7 @@ impl Discovery {
             discoverers.insert(name, Arc::clone(&discoverer));
             let task = Task { discoverer, plugins: Arc::clone(plugins), local: local.clone(), env: env.clone() };
             task.apply_settings().await;
-            self.tasks.spawn(task.run());
+            self.tasks.spawn_boxed(task.run());
         }
         plugins.discoverers.store(Arc::new(discoverers));
     }

@@ -20,6 +20,7 @@ use agent_core::store::Store;
 use agent_core::watch::Topic;
 use agent_raft::consensus::{Consensus, ReadError, ReadMode, WriteError};
 use agent_runtime::env::BoxFuture;
+use agent_runtime::task::SpawnBoxed;
 use agent_runtime::telemetry::{Counter, Metrics};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
@@ -219,7 +220,7 @@ pub(super) async fn write_all(
             continue;
         }
         let (catalog, permits) = (catalog.clone(), permits.clone());
-        running.spawn(async move {
+        running.spawn_boxed(async move {
             let _permit = permits.acquire_owned().await;
             (place, write_with_first_authorized_token(&*catalog, command, &token).await)
         });

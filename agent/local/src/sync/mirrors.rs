@@ -9,6 +9,7 @@ use agent_core::backoff::Backoff;
 use agent_core::local::Input;
 use agent_core::local::anti_entropy::CatalogNodeRecords;
 use agent_core::state::tables::NodeName;
+use agent_runtime::task::SpawnBoxed;
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 
@@ -50,7 +51,7 @@ impl NodeWatchers {
             if !self.handles.contains_key(&node) {
                 let mirrored = |node, remote| Input::AliasNode { node, remote };
                 let following = watch_node_records(self.catalog.clone(), node.clone(), self.reports.clone(), mirrored);
-                self.handles.insert(node, self.tasks.spawn(following));
+                self.handles.insert(node, self.tasks.spawn_boxed(following));
             }
         }
     }

@@ -10,6 +10,7 @@ use agent_core::health::spec::{CheckSpec, Outcome};
 use agent_core::local::{Input, RunId};
 use agent_core::state::tables::Status;
 use agent_runtime::exhaustion;
+use agent_runtime::task::SpawnBoxed;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::{AbortHandle, JoinSet};
 use tracing::Instrument;
@@ -55,7 +56,7 @@ impl RunningProbes {
             // The event loop may have stopped.
             let _ = reports.send(Input::ProbeDone { id: spec.id.clone(), run, outcome }).await;
         };
-        self.handles.insert(run, self.tasks.spawn(task.instrument(span)));
+        self.handles.insert(run, self.tasks.spawn_boxed(task.instrument(span)));
     }
 
     pub(super) fn cancel(&mut self, run: RunId) {

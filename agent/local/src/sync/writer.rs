@@ -9,8 +9,9 @@ use std::time::Duration;
 use agent_core::local::{PersistedState, Record};
 use agent_core::state::tables::{CheckId, ServiceId};
 use agent_runtime::env::Env;
+use agent_runtime::task::{spawn, spawn_blocking};
 use tokio::sync::{mpsc, watch};
-use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until};
 use tracing::{debug, error};
 
@@ -70,7 +71,7 @@ impl StateWriter {
             PersistedState::default()
         });
         let (jobs, incoming) = mpsc::channel(JOBS_MAX);
-        let worker = tokio::spawn(run_writer(persist, env, incoming, shortage));
+        let worker = spawn(run_writer(persist, env, incoming, shortage));
         (StateWriter { worker: Some((jobs, worker)) }, persisted)
     }
 

@@ -4,6 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use agent_runtime::task::spawn_blocking;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
@@ -77,7 +78,7 @@ pub(super) async fn read_key(path: &str, directory: Option<&Path>) -> Result<Str
 }
 
 async fn run_blocking_read(read: impl FnOnce() -> Result<String, String> + Send + 'static) -> Result<String, String> {
-    tokio::task::spawn_blocking(read).await.map_err(|error| error.to_string())?
+    spawn_blocking(read).await.map_err(|error| error.to_string())?
 }
 
 fn read(path: &Path) -> Result<String, String> {

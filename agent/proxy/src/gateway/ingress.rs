@@ -7,6 +7,7 @@ use agent_core::mesh::gateway::{Backend, Certificate, Listener, ListenerError, L
 use agent_core::mesh::normalization::{Normalization, has_dot_segment};
 use agent_core::mesh::routing::{InboundSettings, RequestHead};
 use agent_runtime::env::{self, BoxFuture, Stream};
+use agent_runtime::task::SpawnBoxed;
 use agent_tls::gateway::{parse_certificate_and_key, server_config};
 use hyper::header::HeaderValue;
 use hyper::http::request::Parts;
@@ -159,7 +160,7 @@ impl Ingress {
         });
         let connection = move |stream, caller, shutdown| Arc::clone(&current).serve(stream, caller, shutdown);
         let name = self.gateway.spec.name.clone();
-        self.tasks.spawn(async move { listener::run(&env, &name, &address, opened, shutdown, connection).await });
+        self.tasks.spawn_boxed(async move { listener::run(&env, &name, &address, opened, shutdown, connection).await });
         (tx, guard)
     }
 }

@@ -24,6 +24,7 @@ use agent_core::mesh::routing::InboundSettings;
 use agent_core::pressure::Level;
 use agent_core::state::tables::Service;
 use agent_runtime::dial::join_host_port;
+use agent_runtime::task::SpawnBoxed;
 use serde_json::Value;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -170,7 +171,7 @@ impl Gateway {
     /// Watches the certificate for listeners that use the mesh CA.
     fn watch_certificate(&self, tasks: &mut JoinSet<()>) -> watch::Receiver<Option<LeafCertificate>> {
         let (mut query, (tx, rx)) = (self.source.listener_certificate(&self.spec.name), watch::channel(None));
-        tasks.spawn(async move {
+        tasks.spawn_boxed(async move {
             loop {
                 tx.send_replace(Some(next_value(&mut query, "certificate of an ingress gateway").await));
             }

@@ -10,6 +10,7 @@ use agent_core::mesh::gateway::Link;
 use agent_core::mesh::routing::{InboundSettings, Protocol};
 use agent_runtime::dial::connect_unless_local_port_closed;
 use agent_runtime::env::{BoxFuture, Listener, Stream};
+use agent_runtime::task::SpawnBoxed;
 use agent_tls::gateway::{client_config, parse_certificate_and_key};
 use agent_tls::handshake;
 use parking_lot::Mutex;
@@ -181,7 +182,7 @@ impl LinkedService {
             let target =
                 Arc::new(Target { proxy, settings: gateway.spec.inbound_settings(), service: Mutex::new(service) });
             let ((tx, instances), mut task) = (watch::channel(None), JoinSet::new());
-            task.spawn(publish_instances(Arc::clone(gateway), name.clone(), Arc::clone(&target), tx));
+            task.spawn_boxed(publish_instances(Arc::clone(gateway), name.clone(), Arc::clone(&target), tx));
             let running = RunningProxy { target, instances, _task: task };
             running.apply_link(gateway, &self.link);
             running

@@ -8,6 +8,7 @@ use agent_core::mesh::access::Access;
 use agent_core::mesh::authority::SpiffeId;
 use agent_core::mesh::inbound::{InboundPolicy, InboundRules};
 use agent_core::mesh::jwt_provider::RemoteJwks;
+use agent_runtime::task::SpawnBoxed;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -48,7 +49,7 @@ pub(crate) struct Authorizer {
 impl Authorizer {
     pub fn start(source: Arc<dyn ProxySource>, service: &str) -> Authorizer {
         let ((tx, mode), mut task) = (watch::channel(None), JoinSet::new());
-        task.spawn(publish_authorization_mode(source, service.to_owned(), tx));
+        task.spawn_boxed(publish_authorization_mode(source, service.to_owned(), tx));
         Authorizer { mode, _task: task }
     }
 

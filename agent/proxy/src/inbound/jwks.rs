@@ -10,6 +10,7 @@ use agent_core::mesh::access::{Denial, RequestRules};
 use agent_core::mesh::jwt_provider::{KeySet, RemoteJwks};
 use agent_core::mesh::routing::HeaderChanges;
 use agent_runtime::env::Env;
+use agent_runtime::task::spawn;
 use agent_tls::fetch::{Client, parse_url};
 use hyper::StatusCode;
 use hyper::http::request::Parts;
@@ -105,7 +106,7 @@ impl ProviderKeyCache {
     fn refresh(self: &Arc<Self>, env: &Env, arrived: Instant, turn: OwnedMutexGuard<()>) -> Option<JoinHandle<()>> {
         let due = self.cache.lock().next_fetch_time(arrived, env.now())?;
         let (provider, env) = (Arc::clone(self), env.clone());
-        Some(tokio::spawn(async move {
+        Some(spawn(async move {
             sleep_until(env.deadline(due)).await;
             let (started, source) = (env.now(), &provider.source);
             let fetched = timeout(source.timeout, fetch(&env, source)).await;

@@ -10,6 +10,7 @@ use std::time::Duration;
 use agent_api::{BlockingQuery, Error, Rejection};
 use agent_core::mesh::authority::SpiffeId;
 use agent_core::mesh::authorization::Connection;
+use agent_runtime::task::SpawnBoxed;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -48,7 +49,7 @@ struct CachedDecision {
 impl RemoteAuthorizer {
     pub fn start(source: Arc<dyn ProxySource>, service: &str) -> Self {
         let ((tx, generation), mut task) = (watch::channel(0), JoinSet::new());
-        task.spawn(count_changes(source.intention_changes(service), tx));
+        task.spawn_boxed(count_changes(source.intention_changes(service), tx));
         RemoteAuthorizer { service: service.to_owned(), source, generation, decisions: Mutex::default(), _task: task }
     }
 

@@ -7,6 +7,7 @@ use agent_api::{BlockingQuery, Error};
 use agent_core::mesh::chain::Destination;
 use agent_core::mesh::routing::{InstanceHealth, RouteTable, stable_hash};
 use agent_runtime::dial::join_host_port;
+use agent_runtime::task::SpawnBoxed;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -67,7 +68,7 @@ impl InstanceGroup {
         let mut group = InstanceGroup::new(destination, publisher.tx.subscribe());
         let (mut query, name) = (source.instances(destination), format!("instances of {}", destination.service));
         let removals = group.removals.clone();
-        group.task.spawn(async move {
+        group.task.spawn_boxed(async move {
             loop {
                 let endpoints = next_unless_removed(&mut query, &name, &removals, &publisher).await;
                 publisher.publish(endpoints.unwrap_or_default());

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use agent_core::mesh::routing::Protocol;
 use agent_runtime::env::Stream;
+use agent_runtime::task::SpawnBoxed;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -42,7 +43,7 @@ impl UpstreamClient {
     /// Starts watching the upstream. Its `listen` field is not used.
     pub fn start(context: &Arc<Context>, upstream: Upstream) -> Arc<UpstreamClient> {
         let ((tx, routing), mut task) = (watch::channel(None), JoinSet::new());
-        task.spawn(destinations::publish_routing(Arc::clone(&context.host.source), upstream.clone(), tx));
+        task.spawn_boxed(destinations::publish_routing(Arc::clone(&context.host.source), upstream.clone(), tx));
         let meter = context.host.metrics.meter(&context.service, &upstream.label());
         let (context, limiter) = (Arc::clone(context), Limiter::default());
         Arc::new(UpstreamClient {

@@ -13,6 +13,7 @@ use agent_compat::text;
 use agent_render::language::{Record, Text};
 use agent_render::{Delimiters, Dependency, Dialect, Keys, Template, Value, render_keys};
 use agent_runtime::file_watch::FileWatch;
+use agent_runtime::task::{SpawnBoxed, spawn_blocking};
 use agent_runtime::telemetry::Level;
 use tokio::sync::mpsc;
 
@@ -105,7 +106,7 @@ impl Confd {
         let retry = Retry { attempts: 0, ..Retry::default() };
         let options = QueryOptions::new(BLOCKING_QUERY_WAIT, Duration::ZERO, retry);
         for dependency in all {
-            tasks.spawn(watch_dependency(self.data.clone(), dependency, Arc::clone(&options), tx.clone()));
+            tasks.spawn_boxed(watch_dependency(self.data.clone(), dependency, Arc::clone(&options), tx.clone()));
         }
         let mut known = DependencyValues::new();
         while let Some(first) = updates.recv().await {
@@ -157,7 +158,7 @@ impl Confd {
     async fn render(&self, resource: &Resource, known: Option<&DependencyValues>) -> Result<(), String> {
         let keys = self.load_resource_keys(resource, known).await?;
         let (host, given) = (self.host.clone(), resource.clone());
-        let staged = tokio::task::spawn_blocking(move || {
+        let staged = spawn_blocking(move || {
             let text = render_resource_template(&given, &keys, &host)?;
             let target = Target {
                 path: given.dest,
@@ -191,7 +192,7 @@ impl Confd {
                 .map_err(|error| format!("{}: {}", kept.display(), io_error(&error)))?;
             (self.report)(Level::Info, &format!("Keeping staged file: {}", kept.display()));
         }
-        let placed = tokio::task::spawn_blocking(move || staged.install());
+        let placed = spawn_blocking(move || staged.install());
         placed.await.map_err(|error| error.to_string())??;
         (self.report)(Level::Info, &format!("Target config {dest} has been updated"));
         if let Some(reload) = resource.reload.as_ref().filter(|_| runs) {
@@ -209,7 +210,7 @@ impl Confd {
             Backend::Env => from_environment(&wanted),
             Backend::File { paths, filter } => {
                 let (paths, filter, wanted) = (paths.clone(), filter.clone(), wanted.clone());
-                let read = tokio::task::spawn_blocking(move || from_files(&paths, &filter, &wanted));
+                let read = spawn_blocking(move || from_files(&paths, &filter, &wanted));
                 read.await.map_err(|error| error.to_string())??
             }
             Backend::Consul => {

@@ -33,9 +33,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use agent_core::fleet::report::FILE_KEPT;
+use agent_runtime::task::{spawn, spawn_blocking};
 use agent_runtime::telemetry::Level;
 use tokio::sync::{Mutex, watch};
-use tokio::task::{JoinError, spawn_blocking};
+use tokio::task::JoinError;
 use tokio::time::{Instant, sleep, timeout};
 
 pub(crate) use claim::Claim;
@@ -116,7 +117,7 @@ impl Ledger {
     fn report_kept_file(&self, path: String) {
         self.set_problem(&path, Some(FILE_KEPT));
         let problems = self.0.problems.clone();
-        tokio::spawn(async move {
+        spawn(async move {
             sleep(KEPT_FILE_NOTICE_PERIOD).await;
             problems.send_modify(|all| all.retain(|known, problem| *known != path || problem != FILE_KEPT));
         });
@@ -192,7 +193,7 @@ impl Ledger {
     /// future does not interrupt the command.
     pub(crate) async fn run_command(&self, name: &str, exec: &Exec, destinations: Vec<String>) -> Result<(), String> {
         let (ledger, name, exec) = (self.clone(), name.to_owned(), exec.clone());
-        task_result(tokio::spawn(ledger.run_and_record(name, exec, destinations)).await).await
+        task_result(spawn(ledger.run_and_record(name, exec, destinations)).await).await
     }
 
     async fn run_and_record(self, name: String, exec: Exec, mut destinations: Vec<String>) -> Result<(), String> {

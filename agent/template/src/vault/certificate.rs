@@ -9,6 +9,7 @@ use agent_api::Call;
 use agent_core::state::tables::UnixMs;
 use agent_render::vault::VaultQuery;
 use agent_render::{CertificateFiles, Value, vault};
+use agent_runtime::task::spawn_blocking;
 use agent_tls::validity_of;
 use serde_json::Value as Json;
 use tokio::time::timeout;
@@ -49,7 +50,7 @@ impl Vault {
     ) -> Option<ReusedCertificate> {
         let accepts_due = std::mem::take(&mut reuse.accepts_due);
         let (files, parameters) = (reuse.files.clone(), query.parameters.clone());
-        let read = tokio::task::spawn_blocking(move || read_certificate(&files, &parameters));
+        let read = spawn_blocking(move || read_certificate(&files, &parameters));
         let (value, (from_ms, until_ms)) = read.await.ok()??;
         // Any response has Vault's time. This request needs no token, and is exempt from rate limits.
         let request = self.exchange(&self.settings.endpoint, Call::get("/v1/sys/health"), "");

@@ -11,10 +11,10 @@ use std::time::Duration;
 use agent_api::Call;
 use agent_compat::{go, text};
 use agent_runtime::file_watch::FileWatch;
+use agent_runtime::task::{spawn, spawn_blocking};
 use agent_runtime::telemetry::Level;
 use serde_json::Value as Json;
 use tokio::sync::{Mutex, MutexGuard};
-use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use super::client::{Vault, VaultError};
@@ -51,7 +51,7 @@ impl Vault {
             return Ok(unwrapped.clone());
         }
         // The task outlives this future, so that a reload cannot lose a token that Vault has already handed out.
-        let unwrapping = tokio::spawn(Vault::new(self.settings.clone()).unwrap_token(token, cache));
+        let unwrapping = spawn(Vault::new(self.settings.clone()).unwrap_token(token, cache));
         unwrapping.await.map_err(|error| VaultError::Other(error.to_string()))?
     }
 

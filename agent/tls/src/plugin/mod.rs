@@ -15,6 +15,7 @@ use agent_core::digest::Digest;
 use agent_core::health::spec::TlsOptions;
 use agent_core::plugin::tls::{ClientCertificate, PluginTls, Trust};
 use agent_runtime::env::Stream;
+use agent_runtime::task::spawn_blocking;
 use rustls::ClientConfig;
 use rustls::client::Resumption;
 use rustls::client::danger::ServerCertVerifier;
@@ -107,7 +108,7 @@ pub async fn connect(
             let skip_verify = settings.trust == Trust::Any;
             let options = TlsOptions { server_name: settings.server_name.clone(), skip_verify };
             let default = ClientConfig::clone(default);
-            let config = tokio::task::spawn_blocking(move || apply_settings(default, &settings)).await;
+            let config = spawn_blocking(move || apply_settings(default, &settings)).await;
             (Arc::new(config.map_err(ConfigError::from)??), options)
         }
     };

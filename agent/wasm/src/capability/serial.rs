@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use agent_runtime::task::spawn_blocking;
 use rustix::fs::{FlockOperation, Mode, OFlags};
 use rustix::io::Errno;
 use rustix::termios::{self, ControlModes, InputModes, OptionalActions, QueueSelector};
@@ -70,7 +71,7 @@ impl Port {
             // USB drivers block while they open a port. The turn moves to the blocking thread, so that a stuck driver
             // holds at most one thread.
             let path = path.clone();
-            let opened = tokio::task::spawn_blocking(move || (open_locked(&path, settings), turn));
+            let opened = spawn_blocking(move || (open_locked(&path, settings), turn));
             match opened.await.map_err(io::Error::other)? {
                 #[expect(deprecated, reason = "sound for an OwnedFd, and the replacement is unsafe")]
                 (Ok(Some(fd)), turn) => return Ok(Port(Some((AsyncFd::new(fd)?, turn)))),

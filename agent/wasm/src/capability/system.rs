@@ -5,6 +5,8 @@
 
 use std::path::PathBuf;
 
+use agent_runtime::task::spawn_blocking;
+
 use super::exclusive::Locks;
 use super::{Reply, os_failure};
 use crate::bindings::device::Failure;
@@ -29,7 +31,7 @@ impl system::Host for RunState {
             Err(failure) => return Ok(Err(failure)),
         };
         let guard = DISK_LOCKS.lock(granted.clone()).await;
-        let measured = tokio::task::spawn_blocking(move || {
+        let measured = spawn_blocking(move || {
             let _guard = guard;
             rustix::fs::statvfs(granted)
         });

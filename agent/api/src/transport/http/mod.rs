@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use agent_compat::go;
 use agent_runtime::env::{BoxFuture, Stream};
+use agent_runtime::task::{spawn, spawn_blocking};
 use agent_tls::proxy::ProxySettings;
 use agent_tls::{HandshakeError, HostPort, handshake};
 use base64::Engine;
@@ -74,7 +75,7 @@ impl HttpTransport {
     /// As [`HttpTransport::new`], or `ca_pem` contains no valid certificate.
     pub async fn with_ca_pem(config: Config, ca_pem: &str) -> Result<Self, Error> {
         let (files, ca_pem) = (config.tls.clone(), ca_pem.to_owned());
-        let connector = tokio::task::spawn_blocking(move || files.connector(&ca_pem)).await;
+        let connector = spawn_blocking(move || files.connector(&ca_pem)).await;
         let connector = connector.unwrap_or_else(|error| Err(error.to_string())).map_err(Error::Config)?;
         let tls = match config.address.https {
             true => Some(Arc::new(
@@ -276,7 +277,7 @@ async fn send_and_await_headers(
     let connected = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await;
     let (mut sender, connection) = connected.map_err(io::Error::other)?;
     // The task ends when the response is read or dropped. Its errors are reported through the response.
-    tokio::spawn(connection.with_upgrades());
+    spawn(connection.with_upgrades());
     let response = sender.send_request(request);
     let Some(wait) = wait else { return response.await.map_err(io::Error::other) };
     let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, "timed out waiting for the agent's response");

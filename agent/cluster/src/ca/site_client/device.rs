@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use agent_core::fleet::PinnedCa;
 use agent_core::fleet::clients::application::{DEVICE_KEY_BYTES, DeviceId};
 use agent_runtime::mirrored;
+use agent_runtime::task::spawn_blocking;
 use agent_tls::issue::{CertificateKeyPair, IssueError};
 use serde::{Deserialize, Serialize};
 
@@ -150,7 +151,7 @@ pub(in crate::ca) async fn on_blocking_thread<T: Send + 'static>(
     work: impl FnOnce(&Path) -> Result<T, StorageError> + Send + 'static,
 ) -> Result<T, StorageError> {
     let data_dir = data_dir.to_owned();
-    tokio::task::spawn_blocking(move || work(&data_dir)).await?
+    spawn_blocking(move || work(&data_dir)).await?
 }
 
 fn read(path: &Path) -> Result<Option<String>, StorageError> {

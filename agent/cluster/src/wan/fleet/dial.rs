@@ -17,6 +17,7 @@ use agent_core::fleet::keep_alive::TcpMove;
 use agent_core::fleet::wire::{Credential, Hello, Verdict, Welcome};
 use agent_core::state::tables::Collection;
 use agent_core::watch::Topic;
+use agent_runtime::task::SpawnBoxed;
 use agent_tls::WanTls;
 use agent_uplink::{Dialer, HubDialOptions, Stalled, Transport, TransportChoice, Uplink};
 use tokio::task::{AbortHandle, JoinSet};
@@ -115,9 +116,9 @@ pub(super) async fn run(fleet: &Arc<Fleet>, links: &Arc<Links>) {
                 tcp_move: TcpMove::default(),
                 replacement: None,
             };
-            running
-                .entry(name)
-                .or_insert_with_key(|hub| tasks.spawn(connection.run().instrument(info_span!("hub_connection", hub))));
+            running.entry(name).or_insert_with_key(|hub| {
+                tasks.spawn_boxed(connection.run().instrument(info_span!("hub_connection", hub)))
+            });
         }
         tokio::select! {
             biased;

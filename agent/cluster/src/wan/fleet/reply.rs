@@ -7,6 +7,7 @@ use agent_core::fleet::wire::{Call, Operation};
 use agent_http::message::Response;
 use agent_http::message::response::{Content, names};
 use agent_runtime::env::Stream;
+use agent_runtime::task::spawn;
 use bytes::Bytes;
 use hyper::StatusCode;
 use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderValue, X_CONTENT_TYPE_OPTIONS};
@@ -129,7 +130,7 @@ impl Reply {
 /// Forwards a log stream as it arrives, until the client disconnects or a limit is reached.
 fn forward_log_stream(stream: Box<dyn Stream>) -> Content {
     let (tx, rx) = mpsc::channel(1);
-    tokio::spawn(timeout(LOG_DURATION_MAX, async move {
+    spawn(timeout(LOG_DURATION_MAX, async move {
         let (mut stream, mut buffer) = (stream.take(LOG_BYTES_MAX), vec![0; 8 << 10]);
         while let Ok(length @ 1..) =
             tokio::select! { biased; () = tx.closed() => Ok(0), read = stream.read(&mut buffer) => read }

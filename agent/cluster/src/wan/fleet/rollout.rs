@@ -9,6 +9,7 @@ use agent_core::fleet::rollout::{Controller, Phase, Probe, Rollout, SiteFacts, S
 use agent_core::state::State;
 use agent_core::state::tables::{Collection, DocumentOp};
 use agent_core::watch::Topic;
+use agent_runtime::task::SpawnBoxed;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, sleep_until, timeout};
 use tracing::{Instrument, info_span};
@@ -117,7 +118,7 @@ impl Probes {
                 tracing::debug!(responded = report.is_ok(), "requested a site's report for the rollout's gate");
                 (probe, report.ok())
             };
-            self.in_flight.spawn(request.instrument(span));
+            self.in_flight.spawn_boxed(request.instrument(span));
         }
         match self.in_flight.join_next().await {
             Some(Ok((probe, report))) => controller.record_probe_result(fleet.env.now(), &probe, report.as_deref()),

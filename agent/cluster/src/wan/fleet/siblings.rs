@@ -11,6 +11,7 @@ use agent_core::fleet::admission::Rejection;
 use agent_core::fleet::report::ConnectionDetails;
 use agent_core::fleet::wire::{Call, Operation, SiteRequest};
 use agent_runtime::env::Stream;
+use agent_runtime::task::SpawnBoxed;
 use agent_uplink::{TrafficClass, Uplink};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional};
 use tokio::task::JoinSet;
@@ -105,7 +106,7 @@ impl Fleet {
             registration.set(Arc::clone(&name), presence);
             while conflicts.try_join_next().is_some() {}
             if is_conflict && self.site(&name).is_some() {
-                conflicts.spawn(Arc::clone(self).resolve_conflict(name));
+                conflicts.spawn_boxed(Arc::clone(self).resolve_conflict(name));
             }
         }
     }

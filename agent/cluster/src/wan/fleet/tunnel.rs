@@ -19,6 +19,7 @@ use std::io::{self, Read};
 
 use agent_core::fleet::trailer;
 use agent_runtime::env::Stream;
+use agent_runtime::task::spawn;
 use agent_uplink::TUNNEL_WINDOW_MIN;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -68,7 +69,7 @@ pub(super) enum Framing {
 /// Returns the local end of the tunnel that `remote` carries.
 pub(super) fn open(remote: Box<dyn Stream>, framing: Framing, window: Window) -> Box<dyn Stream> {
     let (local, copied) = tokio::io::duplex(CHUNK_BYTES);
-    tokio::spawn(copy(remote, Box::new(copied), framing, window));
+    spawn(copy(remote, Box::new(copied), framing, window));
     Box::new(local)
 }
 

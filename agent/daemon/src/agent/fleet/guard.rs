@@ -17,11 +17,11 @@ use agent_core::fleet::evidence::may_read_keys;
 use agent_endpoints::Api;
 use agent_endpoints::own_api::OwnApi;
 use agent_runtime::durable_file;
+use agent_runtime::task::spawn_blocking;
 use agent_template::settings::TemplateSettings;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde::de::DeserializeOwned;
-use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 use super::HubDefinitions;

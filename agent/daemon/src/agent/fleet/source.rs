@@ -12,8 +12,8 @@ use agent_core::state::tables::Index;
 use agent_endpoints::own_api::OwnApi;
 use agent_endpoints::{Api, ServerApi};
 use agent_runtime::durable_file;
+use agent_runtime::task::spawn_blocking;
 use serde_json::{Map, Value};
-use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use super::HubDefinitions;

@@ -10,8 +10,8 @@ use agent_core::doctor::{
 };
 use agent_core::state::State;
 use agent_local::plugin::PluginSlot;
+use agent_runtime::task::spawn_blocking;
 use rustix::fs::{StatVfsMountFlags, statvfs};
-use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use crate::Api;

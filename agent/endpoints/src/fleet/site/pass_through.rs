@@ -11,6 +11,7 @@ use agent_core::fleet::registry::ChangeError;
 use agent_core::wan::target::RemoteTarget;
 use agent_http::message::response::Content;
 use agent_http::message::{ApiError, Request, Response};
+use agent_runtime::task::spawn;
 use bytes::Bytes;
 use hyper::header::CONTENT_TYPE;
 use hyper::{Method, StatusCode};
@@ -66,7 +67,7 @@ pub(super) async fn forward_to_site(
         Content::Whole(bytes) => Content::Whole(ControlCharacterFilter::default().apply(&bytes)),
         Content::Stream(mut chunks) => {
             let (tx, rx) = mpsc::channel(1);
-            tokio::spawn(async move {
+            spawn(async move {
                 let mut filter = ControlCharacterFilter::default();
                 while let Some(chunk) =
                     tokio::select! { biased; () = tx.closed() => None, chunk = chunks.recv() => chunk }

@@ -26,6 +26,7 @@ use std::sync::atomic::AtomicU64;
 use agent_core::fleet::applied::confirmation::Reachability;
 use agent_core::fleet::applied::limits::SiteLimits;
 use agent_core::fleet::report::RejectedRevision;
+use agent_runtime::task::spawn_blocking;
 use tokio::sync::{Mutex, watch};
 
 use super::Fleet;
@@ -87,7 +88,7 @@ async fn run_cpu_work<T: Send + 'static>(bytes: u64, work: impl FnOnce() -> T + 
     if bytes <= INLINE_WORK_BYTES_MAX {
         return work();
     }
-    match tokio::task::spawn_blocking(work).await.map_err(|error| error.try_into_panic()) {
+    match spawn_blocking(work).await.map_err(|error| error.try_into_panic()) {
         Ok(result) => result,
         Err(Ok(panic)) => std::panic::resume_unwind(panic),
         // The runtime is shutting down.

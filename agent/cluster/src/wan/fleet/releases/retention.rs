@@ -7,7 +7,7 @@ use agent_core::digest::Digest;
 use agent_core::fleet::rollout::Targets;
 use agent_core::state::tables::Collection;
 use agent_core::watch::Topic;
-use tokio::task::spawn_blocking;
+use agent_runtime::task::spawn_blocking;
 use tokio::time::{sleep, sleep_until};
 
 use crate::wan::fleet::Fleet;

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use agent_core::fleet::values::remote_write::{Attempts, Verdict, WriteCounts, WriteRequest};
 use agent_core::secret::{Redactor, Secret};
+use agent_runtime::task::spawn_blocking;
 use agent_tls::fetch::{Client, InvalidCaError, RequestError, UrlError, parse_url};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use hyper::header::{AUTHORIZATION, CONTENT_ENCODING, CONTENT_TYPE, HeaderName, HeaderValue, RETRY_AFTER};
 use hyper::{HeaderMap, StatusCode};
-use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 use crate::wan::fleet::Fleet;

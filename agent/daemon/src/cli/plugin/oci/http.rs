@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_runtime::env::Stream;
+use agent_runtime::task::spawn;
 use agent_tls::{TlsConnector, TrustedRoots, handshake};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
@@ -134,7 +135,7 @@ impl RegistryHttpClient {
         let (mut sender, connection) =
             hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(failed)?;
         // The task ends when the response is complete and `sender` is dropped.
-        tokio::spawn(connection);
+        spawn(connection);
         let mut head = hyper::Request::builder()
             .method(request.method.clone())
             .uri(&url[Position::BeforePath..Position::AfterQuery])

@@ -9,6 +9,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use agent_api::definition::Fields;
+use agent_runtime::task::spawn;
 use agent_wasm::NetworkGrant;
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -180,7 +181,7 @@ async fn serve_tcp(listener: TcpListener, dialog: Rc<RefCell<Dialog>>) -> io::Re
         // An error means that the plugin has closed the connection.
         if converse(&mut stream, &dialog).await.is_ok() {
             // Closing a socket with unread data would reset the connection, and could discard the response.
-            tokio::spawn(async move { tokio::io::copy(&mut stream, &mut tokio::io::sink()).await });
+            spawn(async move { tokio::io::copy(&mut stream, &mut tokio::io::sink()).await });
         }
     }
 }

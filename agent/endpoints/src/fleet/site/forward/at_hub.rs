@@ -13,6 +13,7 @@ use agent_core::state::State;
 use agent_core::state::tables::DocumentOp;
 use agent_http::message::ApiError;
 use agent_runtime::env::Stream;
+use agent_runtime::task::spawn;
 use tokio::time::timeout;
 
 use crate::ServerApi;
@@ -54,7 +55,7 @@ impl Session {
         };
         let (remote, slot) = opened.inspect_err(|refusal| record.refuse(*refusal))?;
         // A repair must not wait for a quorum at the hub.
-        tokio::spawn(add_to_history(Arc::clone(&api), site.clone(), request.clone()));
+        spawn(add_to_history(Arc::clone(&api), site.clone(), request.clone()));
         Ok(Session { api, site, secret, request, record, remote, slot })
     }
 
@@ -76,7 +77,7 @@ impl Session {
 /// Serves a client agent's request. The returned stream starts with the reply.
 pub(crate) fn serve_client_agent(api: Arc<ServerApi>, order: ForwardOrder, secret: String) -> Box<dyn Stream> {
     let (near, far) = tokio::io::duplex(BUFFER_BYTES);
-    tokio::spawn(async move {
+    spawn(async move {
         let mut client: Box<dyn Stream> = Box::new(far);
         match Session::open(api, order, secret).await {
             Ok(session) => {
