@@ -125,20 +125,26 @@ impl<T> Request<T> {
     }
 
     async fn send_blocking(&self, index: u64, wait: Duration) -> Result<Response<T>, Error> {
-        let call = || self.call.clone().blocking(index, wait);
-        let decode = |raw: RawResponse| Ok(Response { index: raw.index(), value: (self.decode)(raw)? });
-        if !self.max_stale.is_zero() && self.call.method == "GET" {
-            let raw = self.client.send(call().with("stale", "")).await?;
-            if raw.last_contact() <= self.max_stale {
-                return decode(raw);
-            }
-        }
-        decode(self.client.send(call()).await?)
+        let raw = send_raw(&self.client, self.call.clone().blocking(index, wait), self.max_stale).await?;
+        Ok(Response { index: raw.index(), value: (self.decode)(raw)? })
     }
 
     pub(crate) fn with_nonempty_parameter(self, key: &str, value: &str) -> Self {
         if value.is_empty() { self } else { self.with(key, value) }
     }
+}
+
+/// Sends a call, first as a stale read if `max_stale` allows that. Boxed, so that all response types share this code.
+fn send_raw(client: &Client, call: Call, max_stale: Duration) -> BoxFuture<'_, Result<RawResponse, Error>> {
+    Box::pin(async move {
+        if !max_stale.is_zero() && call.method == "GET" {
+            let raw = client.send(call.clone().with("stale", "")).await?;
+            if raw.last_contact() <= max_stale {
+                return Ok(raw);
+            }
+        }
+        client.send(call).await
+    })
 }
 
 impl<T: Send + 'static> IntoFuture for Request<T> {
