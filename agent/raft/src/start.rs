@@ -163,8 +163,9 @@ async fn start(config: Config) -> Result<Consensus, StartError> {
     let is_new = membership.nodes().next().is_none();
     let alone = (is_complete && is_sole_member_and_voter(&membership, id)) || (is_new && bootstrap);
     let is_intact = is_complete && abstention.standing.integrity == Integrity::Intact;
+    // A single server has the tail of its log only once it has elected itself.
     store.reset_readiness(if alone {
-        Readiness::Ready
+        Readiness::Behind
     } else {
         initial_readiness(&store, is_intact && !tail.has_writes)
     });
@@ -187,8 +188,8 @@ async fn start(config: Config) -> Result<Consensus, StartError> {
         },
     }
     let alone = alone && !(is_waiting_to_lead && tail.has_writes);
-    if is_waiting_to_lead && !alone {
-        store.reset_readiness(Readiness::Behind);
+    if alone {
+        store.advance_readiness(Readiness::Ready);
     }
     let inner = Arc::new(Inner {
         raft,

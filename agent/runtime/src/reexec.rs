@@ -6,8 +6,8 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 
 /// The environment variables that mimalloc reads once at startup. The first sets how long freed memory is retained, in
-/// milliseconds (default 10). The second sets how often a thread reclaims its blocks that other threads have freed, as
-/// a number of allocations (default 10000).
+/// milliseconds (default 1000). The second sets how often a thread reclaims its blocks that other threads have freed,
+/// as a number of allocations (default 10000).
 const EAGER_RELEASE_VARIABLES: [(&str, &str); 2] = [("MIMALLOC_PURGE_DELAY", "0"), ("MIMALLOC_GENERIC_COLLECT", "100")];
 
 /// Re-executes with the allocator set to return freed memory to the OS immediately, unless the allocator is already

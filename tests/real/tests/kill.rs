@@ -1,6 +1,7 @@
 //! Acknowledged writes survive `kill -9` at any moment.
 
 use std::fs;
+use std::net::UdpSocket;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::mpsc;
@@ -10,7 +11,8 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use real::address::unique_address;
-use real::agent::{Agent, Binary};
+use real::agent::{AGENT_TIMEOUT, Agent, Binary};
+use real::cases::dns::encode_question;
 use real::http::{Connection, get, request};
 use serde_json::{Value, json};
 
@@ -113,6 +115,35 @@ fn assert_no_write_was_lost(address: std::net::Ipv4Addr, newest: &std::collectio
 fn position_in_writer_sequence(value: &str) -> (usize, u32) {
     let (round, number) = value.split_once('-').expect("values are ROUND-NUMBER");
     (round.parse().expect("a number"), number.parse().expect("a number"))
+}
+
+#[test]
+fn a_restarting_server_never_answers_dns_queries_with_nxdomain_for_a_stored_service() {
+    const NO_ERROR: u8 = 0;
+    const SERVER_FAILURE: u8 = 2;
+    const TIMEOUT: Duration = Duration::from_millis(2);
+    let (folder, address) = (tempfile::tempdir().expect("a temporary folder"), unique_address());
+    let data_dir = format!("-data-dir={}", folder.path().display());
+    let start = || Agent::start_at(address, Binary::Lictor, &["-server", "-bootstrap", "-node=kill", &data_dir]);
+    let mut agent = start();
+    agent.wait_for_leadership();
+    let service = json!({ "Node": "other", "Address": "192.0.2.1", "Service": { "Service": "db" } }).to_string();
+    assert_eq!(request(address, "PUT", "/v1/catalog/register", service.as_bytes()).status, 200);
+    agent.kill();
+
+    let resolver = thread::spawn(move || {
+        let socket = UdpSocket::bind((unique_address(), 0)).expect("a free port");
+        socket.set_read_timeout(Some(TIMEOUT)).expect("a valid timeout");
+        let query = |_| {
+            let mut reply = [0; 512];
+            socket.send_to(&encode_question("db.service.consul A"), (address, 8600)).ok()?;
+            socket.recv(&mut reply).ok().map(|_| reply[3] & 0xf)
+        };
+        (0..10 * AGENT_TIMEOUT.as_millis()).filter_map(query).find(|code| *code != SERVER_FAILURE)
+    });
+    let _agent = start();
+
+    assert_eq!(resolver.join().expect("the resolver does not panic"), Some(NO_ERROR));
 }
 
 #[test]

@@ -14,7 +14,7 @@ use agent_cluster::wan::fleet::{Fleet, FleetDeps};
 use agent_cluster::wan::{self, Wan};
 use agent_cluster::{gossip, replication, rpc};
 use agent_core::state::State;
-use agent_core::store::Store;
+use agent_core::store::{Readiness, Store};
 use agent_dns::{DnsResponder, LeaderDns, WanDns};
 use agent_endpoints::agent_requests::AgentRequests;
 use agent_endpoints::{AgentApi, ServerApi};
@@ -78,6 +78,8 @@ impl ServerResources {
         };
         let pool = rpc::Pool::new(env.clone(), identity.clone());
         let (store, book) = (Arc::new(Store::new(State::default())), Arc::default());
+        // DNS is served while Raft still loads the state, and must not report the services in it as missing.
+        store.reset_readiness(Readiness::Behind);
         let levels = Arc::new(FeatureLevels::new(Arc::clone(&store)));
         let policy = CertificatePolicy::attach(&identity.tls, Arc::clone(&store), Arc::clone(&env.clock));
         let who = &settings.identity;
