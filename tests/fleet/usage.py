@@ -25,6 +25,9 @@ FIGURES = {
     "disk KiB": Allowance(2048, 0.15, 512),
 }
 
+# The memory of each process is flat, but the level at which it settles differs by up to 3 MiB between starts.
+RESTARTED_MEMORY_KIB = 4096
+
 
 def disk_kib(directory):
     blocks = 0
@@ -99,7 +102,9 @@ class Usage:
             for agent, others in peers.items():
                 before = self.earlier_level(others, figure)
                 after = self.level(agent, figure, 3)
-                if after - before > max(allowance.absolute, allowance.relative * before):
+                is_restarted = figure == "memory KiB" and agent not in spared
+                absolute = RESTARTED_MEMORY_KIB if is_restarted else allowance.absolute
+                if after - before > max(absolute, allowance.relative * before):
                     problems.append(f"{figure} of {agent.name} grew from {before} to {after}")
             growth = statistics.median(
                 self.level(each, figure, 3) - self.earlier_level([each], figure) for each in spared
