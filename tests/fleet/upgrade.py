@@ -165,8 +165,7 @@ def judge_requests(clients, exclusions):
         say(f"  {excluded[reason]:5} excluded: {reason}")
     # Unlike other errors, NXDOMAIN is cached, and keeps a resolver from trying its next server.
     denials = [failure for failure in failed_requests(clients) if failure.error.startswith("NXDOMAIN")]
-    say(f"{len(denials)} of all failures were NXDOMAIN for a service that exists")
-    return problems
+    return problems + [f"a service was reported as missing: {describe(failure)}" for failure in denials]
 
 
 def restore_snapshots(fleet, binary, before):
