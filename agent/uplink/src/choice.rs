@@ -21,6 +21,11 @@ const KEEP_ALIVES_UNTIL_TIMEOUT: u32 = 4;
 /// an outage.
 const STALLS_BEFORE_FALLBACK: u8 = 2;
 
+/// The age at which a connection has shown that it did not stall.
+fn stalled_lifetime_max(keep_alive: Duration) -> Duration {
+    STALL_PERIOD + keep_alive * KEEP_ALIVES_UNTIL_TIMEOUT
+}
+
 /// How a connection ended.
 #[derive(Clone, Copy, Debug)]
 pub struct ConnectionEnd {
@@ -58,9 +63,9 @@ impl TransportChoice {
         if self.uses_fallback { self.cheaper.other() } else { self.cheaper }
     }
 
-    /// Whether the last connection stalled, so that the next one should be given up as soon as it goes silent.
-    pub fn suspects_firewall(&self) -> bool {
-        self.stalls > 0
+    /// If the last connection stalled, returns for how long the next one should be given up as soon as it goes silent.
+    pub fn suspicion_period(&self, keep_alive: Duration) -> Option<Duration> {
+        (self.stalls > 0).then(|| stalled_lifetime_max(keep_alive))
     }
 
     /// Sets the transport that costs less traffic on this path. It is preferred for as long as it works.
@@ -78,7 +83,7 @@ impl TransportChoice {
     /// Records the end of a connection.
     pub fn record_end(&mut self, end: ConnectionEnd) {
         let fallback_time = if self.uses_fallback { self.fallback_time + end.lasted } else { Duration::ZERO };
-        if end.lasted >= STALL_PERIOD + end.keep_alive * KEEP_ALIVES_UNTIL_TIMEOUT {
+        if end.lasted >= stalled_lifetime_max(end.keep_alive) {
             self.stalls = 0;
         } else if end.went_silent {
             self.stalls += 1;

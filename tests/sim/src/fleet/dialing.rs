@@ -47,15 +47,9 @@ impl Fleet {
         self.install()?;
         self.check(RECONNECT_TIME)?;
         self.run_for(ANNOUNCEMENT_TIME)?;
-        let before = self.read_site(0)?;
-        self.inject(Fault::Down(Outage::Uplink, SHORT_OUTAGE), 0)?;
-        self.wait_until_fault_ends()?;
-        self.run_for(FAILOVER_TIME)?;
-        let after = self.read_site(0)?;
-        if after["Status"] != "online" || after["Since"] != before["Since"] {
-            return Err(format!("failover: a short outage has ended a connection: {before} became {after}"));
-        }
+        self.check_connection_survives_short_outage()?;
 
+        let after = self.read_site(0)?;
         let holder = self.nodes(|node| node.site().is_none() && after["HubServer"] == node.name());
         self.destroy(&holder);
         self.model.lock().hub.retain(|node| !holder.contains(node));
@@ -66,7 +60,23 @@ impl Fleet {
                 return Err(format!("failover: {} has not left the dead hub server: {view}", site_name(site)));
             }
         }
-        self.wait_until_hub_reaches_all_sites()
+        self.wait_until_hub_reaches_all_sites()?;
+
+        // The loss of a young connection makes the site suspect a firewall, but only for a while.
+        self.run_for(FALLBACK_TIME)?;
+        self.check_connection_survives_short_outage()
+    }
+
+    fn check_connection_survives_short_outage(&mut self) -> Result<(), String> {
+        let before = self.read_site(0)?;
+        self.inject(Fault::Down(Outage::Uplink, SHORT_OUTAGE), 0)?;
+        self.wait_until_fault_ends()?;
+        self.run_for(FAILOVER_TIME)?;
+        let after = self.read_site(0)?;
+        if after["Status"] != "online" || after["Since"] != before["Since"] {
+            return Err(format!("failover: a short outage has ended a connection: {before} became {after}"));
+        }
+        Ok(())
     }
 
     fn check_sites_follow_a_growing_hub(&mut self) -> Result<(), String> {

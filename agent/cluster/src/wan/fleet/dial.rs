@@ -358,8 +358,13 @@ impl HubConnection {
     /// A hub with `wan.addresses` does not announce its new servers, so it may always have another one.
     async fn close_early_when_silent(&self, path: HubPath<'_>, announces_servers: bool) -> Option<(Uplink, DialedHub)> {
         let HubPath { address: dialed, uplink, .. } = path;
-        if uplink.transport() == Transport::Tcp || self.transports.suspects_firewall() {
+        if uplink.transport() == Transport::Tcp {
             uplink.close_when_silent(self.keep_alive()).await;
+            return None;
+        }
+        if let Some(period) = self.transports.suspicion_period(self.keep_alive())
+            && timeout(period, uplink.close_when_silent(self.keep_alive())).await.is_ok()
+        {
             return None;
         }
         if announces_servers {
