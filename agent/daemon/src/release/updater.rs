@@ -76,7 +76,7 @@ pub(crate) async fn run_updater(
     let UpdateDependencies { installation, node, launch, record } = deps;
     let updater = Updater::new(node.clone(), launch, record, api.env.now());
     let mut task = Task { api, installation, node, identity, updater, turns: TurnQueue::default(), kept: None };
-    let mut assigned = None;
+    let (mut assigned, mut was_waiting) = (None, false);
     loop {
         let latest = assignments.borrow_and_update().clone();
         if let Some(assignment) = latest.filter(|latest| assigned.as_ref() != Some(latest)) {
@@ -84,6 +84,10 @@ pub(crate) async fn run_updater(
         }
         let action = task.updater.step(task.api.env.now());
         task.publish_status();
+        let is_waiting = task.updater.waits_for_window(task.api.env.now());
+        if !std::mem::replace(&mut was_waiting, is_waiting) && is_waiting {
+            tracing::info!("release: waiting for the maintenance window to restart");
+        }
         let is_interruptible = matches!(action, Action::Wait(_) | Action::Stage(_));
         tokio::select! {
             biased;
@@ -130,11 +134,7 @@ impl Task {
             }
             Action::Test { revision, opens_connection } => {
                 let contact = contact_hub(&api, revision, opens_connection).await;
-                let was_waiting = self.updater.waits_for_window(api.env.now());
                 self.updater.record_test(contact, api.env.now());
-                if !was_waiting && self.updater.waits_for_window(api.env.now()) {
-                    tracing::info!("release: waiting for the maintenance window to restart");
-                }
             }
             Action::TakeTurn => {
                 let Api::Server(server) = &*api else { unreachable!("only servers take turns") };

@@ -142,6 +142,7 @@ fn a_node_whose_download_outlasts_its_window_restarts_in_the_next_window() {
         hub.agent.run_cli(&["rollout", "status"]).1.contains("1 site waits for its maintenance window").then_some(())
     });
     assert_eq!(node.count_lines("restarting the agent"), 0);
+    assert_eq!(real::http::get(hub.agent.address, "/v1/sites")[0]["Window"]["Waiting"], true);
 
     write_window("-start=00:00", "-end=24:00");
     node.wait_for_release("slow");

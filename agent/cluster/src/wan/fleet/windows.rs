@@ -96,26 +96,38 @@ impl Fleet {
         self.delaying_window((&site.name, &site.record), targets.rollout(), running, desired)
     }
 
+    /// Returns the closed window that keeps a site's nodes from restarting for the releases of its applied revision.
+    fn window_of_site_before_restart(&self, site: &SiteState) -> Option<WindowStatus> {
+        let applied = site.last_report().filter(|report| !report.converged)?.applied;
+        let waits = self.restart_permission(&site.name, applied) != RestartPermission::All && self.has_release(applied);
+        self.window_status(&site.name, &site.record).filter(|_| waits)
+    }
+
+    /// Returns the closed window that a site waits for, to get its revision or to restart for a release.
+    fn awaited_window(&self, site: &SiteState) -> Option<WindowStatus> {
+        self.window_of_site_behind(site).or_else(|| self.window_of_site_before_restart(site))
+    }
+
     /// Describes the window of an admitted site.
     pub(super) fn window_view(&self, site: &SiteState) -> Option<SiteWindowView> {
         let status = self.window_status(&site.name, &site.record).filter(|_| site.record.device.is_some())?;
         Some(SiteWindowView {
             opens: status.opens_ms().map(timestamp),
-            waiting: self.window_of_site_behind(site).is_some(),
+            waiting: self.awaited_window(site).is_some(),
             error: if let WindowState::Invalid(problem) = status.state { Some(problem) } else { None },
             name: status.name,
         })
     }
 
     /// Summarizes the sites that wait for their windows: those that a running rollout needs, or else those that are
-    /// behind their desired revision.
+    /// behind their desired revision or have yet to restart for it.
     pub fn window_wait(&self, rollout: &Rollout) -> Option<WindowWaitView> {
         let wait = match rollout.phase {
             _ if !self.has_windows() => None,
             Phase::Running => rollout.window_wait,
             _ => {
                 let sites = self.without_unaffected_sites(self.site_states(), rollout.from, rollout.to);
-                let windows = sites.into_iter().filter_map(|site| self.window_of_site_behind(&site));
+                let windows = sites.into_iter().filter_map(|site| self.awaited_window(&site));
                 WindowWait::of(windows.map(|window| window.opens_ms()))
             }
         }?;

@@ -12,6 +12,7 @@ use agent_core::fleet::delivery::{BundleVersion, ChunkId, Update};
 use agent_core::fleet::desired::placeholder::SiteValues;
 use agent_core::fleet::desired::{Bundle, Comparison, ExpandedContents, ExpansionError, Revision, RevisionId};
 use agent_core::fleet::registry::Site;
+use agent_core::fleet::release::transfer::part_of_item;
 use agent_core::fleet::report::SiteState;
 use agent_core::fleet::rollout::Targets;
 use agent_core::state::State;
@@ -212,7 +213,15 @@ impl Fleet {
         Some(source.bundle(name).position.items)
     }
 
-    /// Removes the sites that run the revision `from` with their current labels, and whose items `to` leaves unchanged.
+    /// Whether a revision assigns a release to any site.
+    pub(in crate::wan::fleet) fn has_release(&self, id: RevisionId) -> bool {
+        let decoded = self.delivery.bundles.decoded_revision(&self.deps.store.snapshot(), id);
+        decoded
+            .is_some_and(|decoded| decoded.revision.items().any(|item| part_of_item(item.kind, &item.name).is_some()))
+    }
+
+    /// Removes the sites that run the revision `from` and its releases with their current labels, and whose items `to`
+    /// leaves unchanged.
     pub(in crate::wan::fleet) fn without_unaffected_sites(
         &self,
         mut sites: Vec<SiteState>,
@@ -223,11 +232,14 @@ impl Fleet {
         let [Some(old), Some(new)] = [from, to].map(|id| self.delivery.bundles.decoded_revision(&state, id)) else {
             return sites;
         };
+        let needs_restarts = self.has_release(from);
         let mut comparison = Comparison::new(&old.revision, &new.revision);
         sites.retain(|site| {
             let labels = &site.record.labels;
             let runs_from = site.report.as_ref().is_some_and(|stored| {
-                stored.report.applied == from && stored.labels.as_deref().is_none_or(|applied| applied == labels)
+                stored.report.applied == from
+                    && (stored.report.converged || !needs_restarts)
+                    && stored.labels.as_deref().is_none_or(|applied| applied == labels)
             });
             !runs_from || site.has_outdated_items || comparison.affects(&site.name, labels)
         });
