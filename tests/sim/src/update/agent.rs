@@ -5,6 +5,7 @@ use agent_core::fleet::release::{
     Action, Assignment, Candidate, Compatibility, HubContact, NodeFacts, StageError, TurnDecision, TurnQueue,
     TurnResult, UpdateStatus, Updater, end_turn_ops,
 };
+use agent_core::fleet::window::RestartPermission;
 use agent_core::state::tables::DocumentOp;
 use agent_core::state::{Command, Proposal, Reply, apply};
 
@@ -144,7 +145,9 @@ impl World<'_> {
             Action::Test { revision, opens_connection } => {
                 let is_stable = revision == self.hub.stable.id || self.has_bug(Bug::AlwaysStable);
                 let has_own_connection = opens_connection && self.can_dial_hub(index);
-                let contact = HubContact { is_stable, has_own_connection, ..HubContact::default() };
+                let is_open = now >= self.window_opens || self.has_bug(Bug::IgnoredWindow);
+                let restarts = if is_open { RestartPermission::All } else { RestartPermission::Nobody };
+                let contact = HubContact { is_stable, has_own_connection, restarts };
                 let contact = self.reaches_hub(index).then_some(contact);
                 self.nodes[index].work += 1;
                 let agent = self.agent_mut(index);

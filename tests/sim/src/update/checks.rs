@@ -97,6 +97,7 @@ impl World<'_> {
         let is_emergency = node.launch.mode == LaunchMode::Trial && now >= agent.last_contact + patience;
         let (revision, is_server) = (agent.status.revision, node.is_server);
         if node.disk.trial.as_ref().is_some_and(|trial| trial.selection != node.launch.selection) {
+            self.require(now >= self.window_opens, "window", index, "begins a trial while the window is closed")?;
             let count = if node.trials.0 == revision { node.trials.1 + 1 } else { 1 };
             self.require(count <= TRIALS_MAX, "restarts", index, "keeps trying a release")?;
             self.nodes[index].trials = (revision, count);

@@ -56,6 +56,7 @@ struct World<'a> {
     /// The faults that have not begun.
     faults: Vec<(Instant, Fault)>,
     uplink_returns: Instant,
+    window_opens: Instant,
     /// When the last of the faults that have begun ends.
     faults_end: Instant,
     /// When a server last went down for another reason than a planned restart.
@@ -77,6 +78,7 @@ pub fn run(seed: u64, plan: &Plan) -> Report {
         leader: None,
         faults: Vec::new(),
         uplink_returns: Instant::START,
+        window_opens: Instant::START,
         faults_end: Instant::START,
         server_lost: Instant::START,
     };

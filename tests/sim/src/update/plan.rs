@@ -142,6 +142,8 @@ pub enum Fault {
     UplinkOutage(Duration),
     /// A node's package manager installs a version above all releases so far, and restarts the service.
     NewerPackage(usize),
+    /// The maintenance window is closed for this long, although the site gets its revision. [`Plan::of`] omits this.
+    ClosedWindow(Duration),
 }
 
 /// A deliberate bug in the simulator's model of the daemon.
@@ -165,6 +167,8 @@ pub enum Bug {
     ForgottenFailures,
     /// An agent overstates what its version can read.
     RaisedLevel,
+    /// The hub permits restarts while the maintenance window is closed.
+    IgnoredWindow,
 }
 
 impl Plan {

@@ -58,6 +58,7 @@ impl World<'_> {
             Fault::FullDisk(node, length) => self.nodes[node].full_until = end_after(length),
             Fault::ReadOnlyDisk(node, length) => self.nodes[node].read_only_until = end_after(length),
             Fault::UplinkOutage(length) => self.uplink_returns = end_after(length),
+            Fault::ClosedWindow(length) => self.window_opens = end_after(length),
             Fault::NewerPackage(node) => {
                 let end = end_after(Duration::from_secs(2));
                 self.cut_power(node, end)?;
