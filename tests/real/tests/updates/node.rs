@@ -154,6 +154,28 @@ fn a_node_whose_download_outlasts_its_window_restarts_in_the_next_window() {
 }
 
 #[test]
+fn an_emergency_does_not_restart_a_node_for_a_release_that_was_waiting_for_the_window() {
+    let (hub, mut node) = start_shop();
+    let hour = (std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() / 3600 + 12) % 24;
+    let (start, end) = (format!("-start={hour:02}:00"), format!("-end={hour:02}:30"));
+    assert!(hub.agent.run_cli(&["site", "window", "write", &start, &end, "-time-zone=UTC", "nights"]).0);
+    hub.publish("next", hub.publisher.release().fragment(r#"node_meta { release = "next" }"#));
+    assert_eq!(hub.apply("next", &["-detach"]).0, Some(0));
+
+    let price = r#"assignment "all" { release = "next" keys "config/" { values = { price = "2" } } }"#;
+    let (code, output) = hub.apply_text(price, &["-emergency", "-detach"]);
+    assert_eq!(code, Some(0), "{output}");
+
+    node.agent.wait_for_line("release: waiting for the maintenance window");
+    poll_until(DEADLINE, "the wait at the hub", || {
+        let sites = get(hub.agent.address, "/v1/sites");
+        (sites[0]["Report"]["AppliedRevision"] == 2 && sites[0]["Window"]["Waiting"] == true).then_some(())
+    });
+    assert_eq!(node.try_get("/v1/kv/config/price?raw").unwrap(), 2);
+    assert_eq!(node.count_lines("restarting the agent"), 0);
+}
+
+#[test]
 fn a_newer_installed_version_wins() {
     let (hub, mut node) = start_shop();
     hub.publish("ancient", hub.publisher.release().script("#!/bin/sh\nexit 1\n").version("0.1.0"));

@@ -188,7 +188,7 @@ pub fn fetch_rollout_status(run: &Invocation) -> Result<DeliveryStatus, Failure>
 /// The hub rejected the rollout. The exit code is 2 if the rollout started and then failed.
 pub fn start(run: &mut Invocation, options: &StartRollout) -> Result<(), Failure> {
     if options.emergency {
-        warn_about_waiting_changes(run);
+        warn_about_waiting_changes(run, !options.stages.is_empty());
     }
     let status: DeliveryStatus =
         request_json(run, "starting the rollout", Call::new("PUT", ROLLOUT_PATH).json(&json!(options)))?;
@@ -203,14 +203,18 @@ pub fn start(run: &mut Invocation, options: &StartRollout) -> Result<(), Failure
 }
 
 /// Warns that an emergency also delivers the earlier changes that wait for a window, which its plan does not show.
-fn warn_about_waiting_changes(run: &mut Invocation) {
+fn warn_about_waiting_changes(run: &mut Invocation, is_staged: bool) {
     let Ok(DeliveryStatus { stable, rollout: Some(rollout), .. }) = fetch_rollout_status(run) else { return };
     if let Some(wait) = rollout.window_wait.filter(|_| !rollout.phase.is_active()) {
         run.eprint_line(&format!(
             "Warning: earlier changes still wait for a maintenance window at {}. The emergency delivers them too, \
-             and an undo does not take them back: it returns to revision {stable}.",
+             and an undo does not take them back: it returns to revision {stable}. Nodes still wait to restart for \
+             an earlier release.",
             format_site_count(wait.sites as usize)
         ));
+        if is_staged {
+            run.eprint_line("A site with such nodes cannot pass a gate. To change it at once, omit -stages.");
+        }
     }
 }
 

@@ -8,8 +8,10 @@ use agent_api::site::{SiteWindowView, timestamp};
 use agent_core::fleet::desired::RevisionId;
 use agent_core::fleet::registry::Site;
 use agent_core::fleet::report::SiteState;
-use agent_core::fleet::rollout::{Phase, Rollout};
-use agent_core::fleet::window::{self, Calendar, RestartPermission, WindowState, WindowStatus, WindowWait};
+use agent_core::fleet::rollout::{Phase, Rollout, Targets};
+use agent_core::fleet::window::{
+    self, Calendar, RestartPermission, RestartRules, WindowState, WindowStatus, WindowWait,
+};
 use agent_core::state::tables::Index;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -26,6 +28,8 @@ const COMPARISON_DELAY_MS: u64 = 1000;
 pub(super) struct Windows {
     /// The calendar, with the index of the document that it was parsed from.
     calendar: Mutex<(Index, Arc<Calendar>)>,
+    /// The rules for restarts, with the index of the targets that they were loaded for.
+    restart_rules: Mutex<(Index, Arc<RestartRules>)>,
     /// Signals that a window has opened or closed.
     pub transitions: watch::Sender<()>,
 }
@@ -38,6 +42,17 @@ impl Fleet {
                 *cached = (window::index(state), Arc::new(Calendar::load(state)));
             }
         });
+        Arc::clone(&cached.1)
+    }
+
+    fn restart_rules(&self) -> Arc<RestartRules> {
+        let mut cached = self.windows.restart_rules.lock();
+        let state = self.deps.store.snapshot();
+        let index = Targets::index(&state);
+        if cached.0 != index {
+            let rules = Arc::new(cached.1.reloaded(&state));
+            *cached = (index, rules);
+        }
         Arc::clone(&cached.1)
     }
 
@@ -67,10 +82,7 @@ impl Fleet {
     pub(super) fn restart_permission(&self, name: &str, revision: RevisionId) -> RestartPermission {
         let is_closed = |site: &Arc<Site>| self.window_status(name, site).is_some_and(|window| window.is_closed());
         let Some(site) = self.site(name).filter(is_closed) else { return RestartPermission::All };
-        match self.current_targets(&self.deps.store.snapshot()) {
-            Some(targets) => targets.rollout().restarts_outside_window(&site, revision, self.env.clock.wall_ms()),
-            None => RestartPermission::Nobody,
-        }
+        self.restart_rules().permission(name, &site, revision, self.env.clock.wall_ms())
     }
 
     /// Returns the closed window that keeps the active rollout's revision from a site, or that would keep the site's
@@ -79,11 +91,11 @@ impl Fleet {
         let closed = self.window_status(name, site).filter(WindowStatus::is_closed)?;
         let targets = self.current_targets(&self.deps.store.snapshot())?;
         let (rollout, now_ms) = (targets.rollout(), self.env.clock.wall_ms());
-        let (running, is_converged) =
-            self.report(name).map_or((0, false), |stored| (stored.report.applied, stored.report.converged));
-        let waits = match running == rollout.to {
-            true => !is_converged && rollout.restarts_outside_window(site, running, now_ms) != RestartPermission::All,
-            false => !rollout.is_exempt_from_windows(site, running, rollout.to),
+        let waits = match self.report(name).map(|stored| stored.report) {
+            Some(report) if report.applied == rollout.to => {
+                self.restart_rules().waits_to_restart(name, site, &report, now_ms)
+            }
+            report => !rollout.is_exempt_from_windows(site, report.map_or(0, |report| report.applied), rollout.to),
         };
         (waits && rollout.phase.is_active()).then_some(closed)
     }
@@ -98,9 +110,9 @@ impl Fleet {
 
     /// Returns the closed window that keeps a site's nodes from restarting for the releases of its applied revision.
     fn window_of_site_before_restart(&self, site: &SiteState) -> Option<WindowStatus> {
-        let applied = site.last_report().filter(|report| !report.converged)?.applied;
-        let waits = self.restart_permission(&site.name, applied) != RestartPermission::All && self.has_release(applied);
-        self.window_status(&site.name, &site.record).filter(|_| waits)
+        let (report, now_ms) = (site.last_report()?, self.env.clock.wall_ms());
+        let closed = self.window_status(&site.name, &site.record).filter(WindowStatus::is_closed);
+        closed.filter(|_| self.restart_rules().waits_to_restart(&site.name, &site.record, report, now_ms))
     }
 
     /// Returns the closed window that a site waits for, to get its revision or to restart for a release.

@@ -8,25 +8,9 @@ use crate::fleet::desired::RevisionId;
 use crate::fleet::registry::Site;
 use crate::fleet::rollout::{Phase, Rollout, Targets};
 use crate::state::State;
-use crate::state::tables::UnixMs;
 
 /// The maximum number of undone revisions that are remembered.
 const UNDONE_REVISIONS_MAX: usize = 32;
-
-/// How long after its admission a new site may restart for the release of its first revision.
-const NEW_SITE_RESTART_TIME_MS: u64 = 3_600_000;
-
-/// Which nodes of a site may restart for a release.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum RestartPermission {
-    /// The site's window is open, or does not apply.
-    #[default]
-    All,
-    /// Only the nodes that run the release of an undone rollout.
-    UndoOnly,
-    /// The nodes must wait for the window.
-    Nobody,
-}
 
 /// The exemptions that are stored with a rollout.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,7 +19,7 @@ pub struct Exemptions {
     /// Whether an operator has declared the rollout an emergency.
     pub is_emergency: bool,
     /// Whether the rollout's previous revision became stable through an emergency.
-    follows_emergency: bool,
+    pub(super) follows_emergency: bool,
     /// The revisions of earlier rollouts that were undone, oldest first.
     undone: Vec<RevisionId>,
 }
@@ -76,21 +60,6 @@ impl Rollout {
             relabeling.revision == next && (running == next || relabeling.rollout == self.id)
         });
         is_relabeled_urgently || running != next && (is_urgent || is_undo || running == 0 && self.treats_as_new(site))
-    }
-
-    /// Which nodes of a site that has applied `revision` may restart for its releases while the window is closed.
-    pub fn restarts_outside_window(&self, site: &Site, revision: RevisionId, now_ms: UnixMs) -> RestartPermission {
-        let is_new = site.device.as_ref().is_some_and(|device| {
-            device.since_ms > self.started_ms && now_ms.saturating_sub(device.since_ms) < NEW_SITE_RESTART_TIME_MS
-        });
-        let is_relabeled_urgently = site.emergency_relabeling.is_some_and(|relabeling| relabeling.revision == revision);
-        if self.is_urgent(revision) || is_relabeled_urgently || is_new {
-            RestartPermission::All
-        } else if self.phase == Phase::Undone && revision == self.from {
-            RestartPermission::UndoOnly
-        } else {
-            RestartPermission::Nobody
-        }
     }
 
     fn is_urgent(&self, revision: RevisionId) -> bool {

@@ -8,6 +8,7 @@
 //! schedule.rs    the weekly opening hours of a window
 //! calendar.rs    whether a site's window is open, and when it opens
 //! exemptions.rs  the changes that do not wait for a window
+//! restarts.rs    which nodes may restart for a release while the window is closed
 //! prefetch.rs    the content that a site downloads ahead of its window
 //! ```
 
@@ -15,10 +16,12 @@ mod calendar;
 mod exemptions;
 pub mod prefetch;
 mod record;
+mod restarts;
 mod schedule;
 #[cfg(test)]
 mod tests;
 
 pub use calendar::{Calendar, WindowState, WindowStatus, WindowWait};
-pub use exemptions::{EmergencyRelabeling, Exemptions, RestartPermission};
+pub use exemptions::{EmergencyRelabeling, Exemptions};
 pub use record::{Window, WindowError, delete, index, list, topic, write};
+pub use restarts::{RestartPermission, RestartRules};

@@ -208,17 +208,6 @@ fn a_site_without_a_revision_is_exempt_from_windows_except_in_the_first_rollout(
     assert_eq!([is_exempt(&first_rollout(), 0, 1), is_exempt(&second, 0, 2)], [false, true]);
 }
 
-#[test]
-fn outside_the_window_nodes_restart_only_for_an_emergency_or_an_undo() {
-    let restarts = |(is_emergency, phase, revision)| {
-        rollout_after(&first_rollout(), 2, is_emergency, phase).restarts_outside_window(&Site::default(), revision, 0)
-    };
-    assert_eq!(restarts((false, Phase::Complete, 2)), RestartPermission::Nobody);
-    assert_eq!(restarts((true, Phase::Running, 2)), RestartPermission::All);
-    assert_eq!(restarts((true, Phase::Running, 1)), RestartPermission::Nobody);
-    assert_eq!(restarts((false, Phase::Undone, 1)), RestartPermission::UndoOnly);
-}
-
 fn blob(size: u64) -> BlobRef {
     BlobRef { size, ..BlobRef::of(&size.to_be_bytes()) }
 }
