@@ -120,11 +120,12 @@ impl Gate {
         let has_had_its_time = !watch.is_in_stage
             || matches!(watch.condition, Condition::Untestable(_))
             || watch.condition == Condition::Updating && self.fails_at(&watch).is_some_and(|at| at <= now);
+        // A site that has applied the revision waits only if its nodes must restart, for its release or an earlier one.
+        let may_wait_to_restart = peers.has_new_release || member.baseline.was_stuck;
         let judge = |report: Option<&Report>| match member.baseline.condition(self.revision, report, peers) {
-            // A site that has applied the revision waits only if its nodes must restart for a release.
             Condition::Updating
                 if facts.is_outside_window
-                    && report.is_some_and(|of| of.applied != self.revision || peers.has_new_release) =>
+                    && report.is_some_and(|of| of.applied != self.revision || may_wait_to_restart) =>
             {
                 Condition::Untested("it is outside its maintenance window".to_owned())
             }

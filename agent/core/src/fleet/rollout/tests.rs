@@ -498,6 +498,24 @@ fn the_timeout_does_not_run_while_nodes_wait_for_their_window_to_restart() {
     assert_eq!(hub.state.rollout_head().unwrap().rollout.phase, Phase::Undone);
 }
 
+#[test]
+fn a_revision_is_not_undone_because_nodes_wait_to_restart_for_an_earlier_release() {
+    let mut hub = SimulatedHub::new(1);
+    hub.start(1, "", DEFAULT_POLICY);
+    hub.site("s0").never_converges = true;
+    hub.run_for_seconds(5);
+    assert!(hub.write(hub.plan_from(1, 2, "1", SHORT_WAIT_POLICY).unwrap()));
+    hub.run_for_seconds(130);
+    assert_eq!(hub.site("s0").applied, 2);
+    hub.site("s0").is_outside_window = true;
+    hub.run_for_seconds(1000);
+    assert_eq!(hub.rollout().phase, Phase::Running);
+
+    (hub.site("s0").is_outside_window, hub.site("s0").never_converges) = (false, false);
+    hub.run_for_seconds(30);
+    assert_eq!(hub.rollout().phase, Phase::Complete);
+}
+
 /// A hub with four sites, whose revision 3 assigns a release to all of them.
 fn hub_with_release() -> SimulatedHub {
     let mut hub = SimulatedHub::new(4);
