@@ -50,7 +50,8 @@ const LAYOUT_ELEMENTS: &[(&str, &str, LayoutElement)] = &[
 
 /// Returns the element at the start of a layout, other than fractional seconds.
 pub(super) fn leading_layout_element(example: &str) -> Option<&'static (&'static str, &'static str, LayoutElement)> {
-    LAYOUT_ELEMENTS.iter().find(|(part, ..)| {
+    let first = example.as_bytes().first();
+    LAYOUT_ELEMENTS.iter().filter(|(part, ..)| part.as_bytes().first() == first).find(|(part, ..)| {
         // "Jan" within a longer word, such as "Janet", is not a month.
         example.strip_prefix(part).is_some_and(|behind| {
             !matches!(*part, "Jan" | "Mon") || !behind.starts_with(|letter: char| letter.is_ascii_lowercase())

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 
-use agent_core::fleet::report::ConnectionDetails;
+use agent_core::fleet::report::{ConnectionDetails, SiteState};
 use agent_core::fleet::wire::ServerInfo;
 use agent_core::state::tables::UnixMs;
 use agent_runtime::env::Env;
@@ -14,6 +14,7 @@ use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::Instant;
 
 use super::quota::FORWARDED_REQUESTS_PER_DESTINATION_MAX;
+use super::sorted_lookup::SortedLookup;
 use super::tunnel_quota::TunnelQuota;
 use crate::wan::links::ServerName;
 
@@ -203,6 +204,16 @@ impl Connections {
     /// The newest connection to the named site or hub, on any server of this datacenter.
     pub fn newest_connection_details(&self, name: &str) -> Option<Arc<ConnectionDetails>> {
         Some(Arc::clone(&self.table.lock().routes.get(name)?.first()?.presence))
+    }
+
+    /// Gives each admitted site its newest connection. `sites` must be sorted by name.
+    pub fn add_connections(&self, sites: &mut [SiteState]) {
+        let table = self.table.lock();
+        let mut routes = SortedLookup::new(table.routes.iter());
+        for site in sites.iter_mut().filter(|site| site.record.device.is_some()) {
+            let newest = routes.advance_to(&site.name).and_then(|routes| routes.first());
+            site.connection = newest.map(|route| Arc::clone(&route.presence));
+        }
     }
 
     /// Returns when the named site or hub went offline. Prefers the time that this server observed, and falls back to

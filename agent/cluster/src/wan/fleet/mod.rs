@@ -25,6 +25,7 @@
 //! rollout.rs      the hub's leader drives staged rollouts
 //! rotation.rs     carries CA rotations across the connection
 //! history.rs      the events that the hub causes or observes
+//! sorted_lookup.rs joins the tables of all sites
 //! status.rs       the sites as operators see them
 //! hub_updates.rs  tells a connected site its new ticket and the hub's new servers
 //! traffic.rs      the hub counts each site's traffic
@@ -62,6 +63,7 @@ mod reports;
 mod rollout;
 mod rotation;
 mod siblings;
+mod sorted_lookup;
 mod status;
 mod traffic;
 mod transport;

@@ -11,6 +11,7 @@ use agent_core::state::tables::{Document, Index};
 use parking_lot::Mutex;
 
 use super::Fleet;
+use super::sorted_lookup::SortedLookup;
 
 /// A cache of decoded site records and policies. Each entry stores the index of the document that it was decoded from.
 #[derive(Default)]
@@ -28,6 +29,23 @@ impl RecordCache {
         let site = Arc::new(Site::decode(document)?);
         sites.insert(name.to_owned(), (document.modify_index, Arc::clone(&site)));
         Some(site)
+    }
+
+    /// All records, sorted by name.
+    pub fn all_sites(&self, state: &State) -> Vec<(String, Arc<Site>)> {
+        let cached: Vec<(&str, &Arc<Document>, Option<Arc<Site>>)> = {
+            let sites = self.sites.lock();
+            let mut sites = SortedLookup::new(sites.iter());
+            let with_cached = state.site_documents().map(|(name, document)| {
+                let current = sites.advance_to(name).filter(|(index, _)| *index == document.modify_index);
+                (name, document, current.map(|(_, site)| Arc::clone(site)))
+            });
+            with_cached.collect()
+        };
+        let records = cached.into_iter();
+        records
+            .filter_map(|(name, document, site)| Some((name.to_owned(), site.or_else(|| self.site(name, document))?)))
+            .collect()
     }
 
     fn policies(&self, state: &State) -> Arc<Policies> {
@@ -52,10 +70,7 @@ impl Fleet {
 
     /// All records, sorted by name.
     pub(super) fn all_records(&self) -> Vec<(String, Arc<Site>)> {
-        let state = self.deps.store.snapshot();
-        let decoded =
-            |(name, document): (&str, &Arc<Document>)| Some((name.into(), self.records.site(name, document)?));
-        state.site_documents().filter_map(decoded).collect()
+        self.records.all_sites(&self.deps.store.snapshot())
     }
 
     /// Returns the permissions of the site `from` in the datacenter `to`, or `None` if `to` must stay hidden from that

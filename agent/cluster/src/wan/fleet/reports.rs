@@ -26,6 +26,7 @@ use super::Fleet;
 use super::changed_sites::Visit;
 use super::connections::Subscription;
 use super::siblings::send_sibling_request;
+use super::sorted_lookup::SortedLookup;
 use crate::wan::exchange::{SiblingRequest, read_exactly, read_up_to, split_message, write};
 use crate::wan::links::ServerName;
 
@@ -96,9 +97,27 @@ impl ReportTable {
     }
 
     fn current(&mut self, state: &State, name: &str, site: &Site) -> Option<StoredReport> {
-        let received = self.received.get(name).filter(|stored| stored.belongs_to(site)).cloned();
-        let saved = self.saved_report(state, name).map(|saved| &saved.stored).filter(|stored| stored.belongs_to(site));
-        saved.filter(|saved| received.as_ref().is_none_or(|received| saved.supersedes(received))).cloned().or(received)
+        let received = self.received.get(name).cloned();
+        newest_report(site, received.as_ref(), self.saved_report(state, name))
+    }
+
+    /// Does what [`ReportTable::current`] does for each site, in one pass over the tables.
+    fn add_reports(&mut self, state: &State, sites: &mut [SiteState]) {
+        let (mut received, mut saved) = (SortedLookup::new(self.received.iter()), SortedLookup::new(self.saved.iter()));
+        let (mut documents, mut undecoded) = (SortedLookup::new(state.report_documents()), Vec::new());
+        for site in sites {
+            let (received, saved) = (received.advance_to(&site.name), saved.advance_to(&site.name));
+            match (documents.advance_to(&site.name), saved) {
+                (None, _) => site.report = newest_report(&site.record, received, None),
+                (Some(document), Some((index, saved))) if *index == document.modify_index => {
+                    site.report = newest_report(&site.record, received, Some(saved));
+                }
+                (Some(_), _) => undecoded.push(site),
+            }
+        }
+        for site in undecoded {
+            site.report = self.current(state, &site.name, &site.record);
+        }
     }
 
     /// Stores a report, and sends it to the other hub servers.
@@ -106,6 +125,13 @@ impl ReportTable {
         self.subscriptions.retain(|subscription| subscription.upgrade().inspect(|open| open.add(&name)).is_some());
         self.received.insert(name, stored);
     }
+}
+
+/// Returns the newer of two reports, ignoring those of a site's former devices.
+fn newest_report(site: &Site, received: Option<&StoredReport>, saved: Option<&SavedReport>) -> Option<StoredReport> {
+    let received = received.filter(|stored| stored.belongs_to(site));
+    let saved = saved.map(|saved| &saved.stored).filter(|stored| stored.belongs_to(site));
+    saved.filter(|saved| received.is_none_or(|received| saved.supersedes(received))).or(received).cloned()
 }
 
 /// The reports of all sites, as this server knows them.
@@ -116,6 +142,11 @@ impl Reports {
     /// The last report of a site's current device.
     pub fn current(&self, state: &State, name: &str, site: &Site) -> Option<StoredReport> {
         self.0.lock().current(state, name, site)
+    }
+
+    /// Gives each site the last report of its current device. `sites` must be sorted by name.
+    pub fn add_reports(&self, state: &State, sites: &mut [SiteState]) {
+        self.0.lock().add_reports(state, sites);
     }
 }
 

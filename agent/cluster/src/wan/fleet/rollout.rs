@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_core::fleet::report::Report;
+use agent_core::fleet::report::{Report, SiteState};
 use agent_core::fleet::rollout::{Controller, Phase, Probe, Rollout, SiteFacts, Sites};
 use agent_core::state::State;
 use agent_core::state::tables::{Collection, DocumentOp};
@@ -144,13 +144,13 @@ fn log_change(before: &Rollout, after: &Rollout) {
 impl Fleet {
     /// Returns the admitted sites in the form that the rollout controller uses.
     pub fn rollout_sites(&self) -> Sites {
-        let state = self.deps.store.snapshot();
-        let admitted = self.all_records().into_iter().filter(|(_, record)| record.device.is_some());
-        let facts = admitted.map(|(name, record)| {
-            let stored = self.reports.current(&state, &name, &record).filter(|_| self.is_connected(&name));
+        let (sites, has_windows) = (self.observed_states(&self.deps.store.snapshot()), self.has_windows());
+        let admitted = sites.into_iter().filter(|site| site.record.device.is_some());
+        let facts = admitted.map(|SiteState { name, record, connection, report, .. }| {
+            let stored = connection.and(report);
             let (report, attribution) = stored.map(|stored| (stored.report, stored.attribution)).unzip();
             let attribution = attribution.unwrap_or_default();
-            let window = self.rollout_window(&name, &record);
+            let window = if has_windows { self.rollout_window(&name, &record) } else { None };
             let (is_outside_window, window_opens_ms) = (window.is_some(), window.and_then(|window| window.opens_ms()));
             (name, SiteFacts { record, report, attribution, is_outside_window, window_opens_ms })
         });

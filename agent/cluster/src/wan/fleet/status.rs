@@ -46,6 +46,10 @@ impl ViewCache {
     }
 }
 
+fn unobserved_state(name: String, record: Arc<Site>) -> SiteState {
+    SiteState { name, record, connection: None, desired: None, report: None, has_outdated_items: false }
+}
+
 fn report_view(stored: &StoredReport, now_ms: UnixMs, is_listed: impl Fn(&str) -> bool) -> ReportDetails {
     let report = &*stored.report;
     let is_shown = |service: &&ServiceHealth| service.critical > 0 || service.warning > 0 || is_listed(&service.name);
@@ -123,38 +127,44 @@ impl Fleet {
         cached.1.clone()
     }
 
-    fn state_of(&self, state: &State, targets: Option<&Targets>, name: String, record: Arc<Site>) -> SiteState {
-        let is_admitted = record.device.is_some();
-        let site = SiteState {
-            has_outdated_items: false,
-            connection: self.connections.newest_connection_details(&name).filter(|_| is_admitted),
-            desired: targets.filter(|_| is_admitted).map(|targets| targets.revision(&name)),
-            report: self.reports.current(state, &name, &record),
-            name,
-            record,
-        };
-        let site =
-            SiteState { has_outdated_items: self.views.relabeled.lock().has_outdated_items(state, &site), ..site };
-        self.with_withheld_revision(state, site)
+    /// Returns the state of every site in the registry, sorted by name, without what depends on its desired revision.
+    pub(super) fn observed_states(&self, state: &State) -> Vec<SiteState> {
+        let records = self.records.all_sites(state).into_iter();
+        let mut sites: Vec<SiteState> = records.map(|(name, record)| unobserved_state(name, record)).collect();
+        self.connections.add_connections(&mut sites);
+        self.reports.add_reports(state, &mut sites);
+        sites
+    }
+
+    fn add_desired_revisions(&self, state: &State, sites: &mut [SiteState]) {
+        let (targets, mut relabeled) = (self.current_targets(state), self.views.relabeled.lock());
+        for site in &mut *sites {
+            let targets = targets.as_ref().filter(|_| site.record.device.is_some());
+            site.desired = targets.map(|targets| targets.revision(&site.name));
+            site.has_outdated_items = relabeled.has_outdated_items(state, site);
+        }
+        drop(relabeled);
+        self.add_withheld_revisions(state, sites);
     }
 
     /// Returns the state of every site in the registry, sorted by name.
     pub fn site_states(&self) -> Vec<SiteState> {
         let state = self.deps.store.snapshot();
-        let targets = self.current_targets(&state);
-        let records = self.all_records().into_iter();
-        records.map(|(name, record)| self.state_of(&state, targets.as_deref(), name, record)).collect()
+        let mut sites = self.observed_states(&state);
+        self.add_desired_revisions(&state, &mut sites);
+        sites
     }
 
     /// Returns the state of one site in the registry.
     pub fn site_state(&self, name: &str) -> Option<SiteState> {
-        let state = self.deps.store.snapshot();
-        Some(self.state_of(
-            &state,
-            self.current_targets(&state).as_deref(),
-            name.to_owned(),
-            self.registry_record(name)?,
-        ))
+        let (state, record) = (self.deps.store.snapshot(), self.registry_record(name)?);
+        let mut site = SiteState {
+            connection: self.connections.newest_connection_details(name).filter(|_| record.device.is_some()),
+            report: self.reports.current(&state, name, &record),
+            ..unobserved_state(name.to_owned(), record)
+        };
+        self.add_desired_revisions(&state, std::slice::from_mut(&mut site));
+        Some(site)
     }
 
     /// Describes one site in the registry, with all its services.

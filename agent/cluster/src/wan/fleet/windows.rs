@@ -57,7 +57,7 @@ impl Fleet {
     }
 
     /// Whether any maintenance window exists.
-    fn has_windows(&self) -> bool {
+    pub(super) fn has_windows(&self) -> bool {
         !self.calendar().is_empty()
     }
 

@@ -276,7 +276,9 @@ impl Progress {
         batch_count: usize,
     ) -> Option<Vec<DocumentOp>> {
         let stage = &head.rollout.stages[head.rollout.stage];
-        let taken = self.filler.select(inputs.now, &stage.scope, members, inputs.sites);
+        let mut taken = self.filler.select(inputs.now, &stage.scope, members, inputs.sites);
+        // Each step looks up every member, which is much faster in the order of their names.
+        taken.sort_by_key(|(name, _)| *name);
         if !taken.is_empty() {
             return Some(add_members(head, &taken, inputs.sites, batch_count));
         }

@@ -125,6 +125,9 @@ impl Filler {
 
     /// Summarizes the sites that wait for their maintenance windows. Covers the members and the online candidates.
     pub(super) fn window_wait(&self, rollout: &Rollout, members: &Membership<'_>, sites: &Sites) -> Option<WindowWait> {
+        if !sites.values().any(|site| site.is_outside_window) {
+            return None;
+        }
         let ((_, candidates), scope) = (self.candidates.as_ref()?, &rollout.stages[rollout.stage].scope);
         let others = candidates.eligible(scope, members, sites).map(|(_, site)| site);
         let others = others.filter(|site| !rollout.is_filled && site.report.is_some());

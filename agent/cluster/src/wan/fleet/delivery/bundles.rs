@@ -214,7 +214,7 @@ impl Fleet {
     }
 
     /// Whether a revision assigns a release to any site.
-    pub(in crate::wan::fleet) fn has_release(&self, id: RevisionId) -> bool {
+    fn has_release(&self, id: RevisionId) -> bool {
         let decoded = self.delivery.bundles.decoded_revision(&self.deps.store.snapshot(), id);
         decoded
             .is_some_and(|decoded| decoded.revision.items().any(|item| part_of_item(item.kind, &item.name).is_some()))
@@ -246,14 +246,16 @@ impl Fleet {
         sites
     }
 
-    /// Adds the reason to a site's report if the hub withholds the site's desired revision.
-    pub(in crate::wan::fleet) fn with_withheld_revision(&self, state: &State, mut site: SiteState) -> SiteState {
-        let Some(id) = site.desired else { return site };
-        let decoded = self.delivery.bundles.decoded_revision(state, id);
-        if let Some(error) = decoded.and_then(|decoded| decoded.expansion_error(&site.name, &site.record)) {
-            site.report = site.report.map(|stored| stored.with_withheld_revision(id, &error));
+    /// Adds the reason to the report of each site whose desired revision the hub withholds.
+    pub(in crate::wan::fleet) fn add_withheld_revisions(&self, state: &State, sites: &mut [SiteState]) {
+        let mut revisions = BTreeMap::new();
+        for site in sites {
+            let Some(id) = site.desired else { continue };
+            let decoded = revisions.entry(id).or_insert_with(|| self.delivery.bundles.decoded_revision(state, id));
+            if let Some(error) = decoded.as_ref().and_then(|it| it.expansion_error(&site.name, &site.record)) {
+                site.report = site.report.take().map(|stored| stored.with_withheld_revision(id, &error));
+            }
         }
-        site
     }
 }
 
