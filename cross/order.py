@@ -8,8 +8,9 @@ Names are as the compiler mangles them, without the hash and the number at the e
 all instances of a generic function. What is new and not listed makes more of the binary resident, up to 64 KiB for each function that lies
 alone (77 of 10,000 made it 1.3 MB): before a release, list it again by
 
-    LICTOR_MAP=/tmp/edge.map just binary x86_64 edge
-    python3 cross/order.py trace dist/lictor-VERSION-x86_64-unknown-linux-musl-edge /tmp/edge.map >/tmp/order.txt && mv /tmp/order.txt cross/
+    for flavor in edge full; do
+        python3 cross/order.py trace "$(LICTOR_MAP=/tmp/$flavor.map just binary x86_64 $flavor)" /tmp/$flavor.map
+    done | LC_ALL=C sort -u >/tmp/order.txt && mv /tmp/order.txt cross/
 """
 
 import bisect
