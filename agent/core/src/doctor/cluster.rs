@@ -98,6 +98,17 @@ pub(super) fn check_gossip(facts: &Facts, findings: &mut Findings<'_>) {
              `lictor force-leave`.",
         );
     }
+    if !gossip.outdated_servers.is_empty() {
+        findings.add(
+            Critical,
+            format!(
+                "These servers are too old for features that the datacenter uses: {}.",
+                join_first_names(&gossip.outdated_servers)
+            ),
+            "Upgrade these servers now. An old server cannot join, or ignores features such as maintenance windows \
+             and node tokens. `lictor members -versions` shows the versions.",
+        );
+    }
     for (protocol, members) in [("UDP", &gossip.udp_blocked), ("TCP", &gossip.tcp_blocked)] {
         if !members.is_empty() {
             findings.add(

@@ -119,6 +119,8 @@ pub struct Gossip {
     pub udp_blocked: Vec<String>,
     /// The live servers whose gossip port accepts no TCP connection.
     pub tcp_blocked: Vec<String>,
+    /// The live servers that lack the datacenter's feature level. Empty on a client agent.
+    pub outdated_servers: Vec<String>,
 }
 
 /// The state of WAN federation. Empty on a client agent.

@@ -157,6 +157,12 @@ fn a_backup_is_overdue_after_two_intervals() {
 }
 
 #[test]
+fn a_server_below_the_feature_level_is_named() {
+    let report = expect_problems(&[("gossip", Critical)], |facts| facts.gossip.outdated_servers = vec!["s2".into()]);
+    assert!(report.problems[0].message.ends_with("uses: s2."));
+}
+
+#[test]
 fn a_large_outage_is_reported_as_one_problem_with_a_short_message() {
     let report = expect_problems(&[("gossip", Warning)], |facts| facts.gossip.failed = vec!["node".to_owned(); 5000]);
     assert!(report.problems[0].message.ends_with("node and 4990 more."));

@@ -60,6 +60,7 @@ async fn gossip_facts(api: &Api, authorizer: &Authorizer) -> Result<Gossip, ApiE
         failed: failed.map(|member| visible(&member.profile.name)).collect(),
         udp_blocked: udp_blocked.iter().map(|name| visible(name)).collect(),
         tcp_blocked: tcp_blocked.iter().map(|name| visible(name)).collect(),
+        outdated_servers: servers::below_feature_level(api).iter().map(|name| visible(name)).collect(),
     })
 }
 

@@ -112,6 +112,15 @@ async fn get<T: DeserializeOwned>(api: &Api, address: SocketAddr, path: &str) ->
     }
 }
 
+/// The names of the live servers that lack the datacenter's feature level, which only a server knows.
+pub(super) fn below_feature_level(api: &Api) -> Vec<String> {
+    let Api::Server(own) = api else { return Vec::new() };
+    let level = own.levels.current_level();
+    let known = roster::servers_in_datacenter(&api.gossip.roster(), &api.identity.datacenter);
+    let outdated = known.into_iter().filter(|found| found.server.presence == Presence::Alive && found.level < level);
+    outdated.map(|found| found.server.name).collect()
+}
+
 /// The names of the other live servers whose gossip port accepts no TCP connection.
 pub(super) async fn probe_gossip(api: &Api) -> Vec<String> {
     let roster = api.gossip.roster();
