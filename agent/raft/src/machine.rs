@@ -8,6 +8,7 @@ use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 
+use agent_core::level::Level;
 use agent_core::state::growth::Growth;
 use agent_core::state::{ApplyResult, Command, Proposal, State, apply};
 use agent_core::store::Store;
@@ -17,7 +18,8 @@ use openraft::OptionalSend;
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::disk::{SnapshotData, snapshot_data};
+use crate::disk::open::{BASE_FORMAT_VERSION, format_for_level};
+use crate::disk::{Completion, Op, SnapshotData, snapshot_data};
 use crate::restore_thread::RestoreThread;
 use crate::snapshot::{SnapshotBuilder, SnapshotStore, run_off_runtime};
 use crate::trace::TraceId;
@@ -42,6 +44,8 @@ pub struct Machine {
     restore_thread: RestoreThread,
     /// The index of the last entry that belonged to a restore.
     restore_index: u64,
+    /// The newest disk format that has been requested since the start.
+    format: u8,
 }
 
 impl Machine {
@@ -55,6 +59,7 @@ impl Machine {
             has_shrunk: false,
             restore_thread: RestoreThread::default(),
             restore_index: 0,
+            format: BASE_FORMAT_VERSION,
         }
     }
 
@@ -70,6 +75,16 @@ impl Machine {
     fn update_snapshot_deferral(&self) {
         let idle = self.lock_applied_meta().last_log_id.map_or(0, |id| id.index.saturating_sub(self.restore_index));
         self.snapshots.meter.set_snapshots_paused(self.state.restoring.is_some() && idle < RESTORE_IDLE_ENTRIES_MAX);
+    }
+
+    /// Makes versions that lack `level` refuse the disk. Does not wait for the write, because a full disk must not stop
+    /// reads. The disk stores the format before any later entry or snapshot.
+    async fn raise_format(&mut self, level: Level) {
+        let format = format_for_level(level);
+        if format > self.format {
+            self.format = format;
+            self.snapshots.disk.submit(Op::Format(format), Completion::detached()).await;
+        }
     }
 
     async fn apply_entry(&mut self, entry: Entry, touched: &mut BTreeSet<Topic>) -> io::Result<ApplyResponse> {
@@ -139,6 +154,8 @@ impl RaftStateMachine<TypeConfig> for Machine {
             let answer = self.apply_entry(entry, &mut touched).await?;
             answers.extend(responder.map(|responder| (responder, answer)));
         }
+        let level = self.state.level();
+        self.raise_format(level).await;
         // A restore restarts the check history.
         self.has_noted &= !touched.contains(&Topic::Everything);
         self.update_snapshot_deferral();
@@ -167,6 +184,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
             move || snapshot_data::decode(&*data)
         });
         let state = decoded.await??;
+        self.raise_format(state.level()).await;
         // Store the snapshot only after it has been decoded successfully.
         self.snapshots.store_received_snapshot(meta, &data).await?;
         self.state = state;

@@ -30,7 +30,7 @@ pub(crate) const RESERVED_FREE_SPACE_BYTES: u64 = 64 << 10;
 /// The store of the current snapshot on the disk. Clones share the store.
 #[derive(Clone)]
 pub(crate) struct SnapshotStore {
-    disk: Arc<dyn Disk>,
+    pub(crate) disk: Arc<dyn Disk>,
     pub(crate) meter: Arc<CompactionMeter>,
     head: Arc<Mutex<Option<SnapshotHead>>>,
     /// The lock that a writer holds from checking the stored snapshot until its last op. Without the lock, a snapshot

@@ -151,7 +151,7 @@ fn a_server_reads_data_directories_of_every_format_version() {
     let stored = Path::new(env!("CARGO_MANIFEST_DIR")).join("../cases/data");
     let files = fs::read_dir(stored).expect("the folder is there").map(|entry| entry.expect("it can be read").path());
     let archives: Vec<PathBuf> = files.filter(|file| file.extension().is_some_and(|end| end == "gz")).collect();
-    assert!(archives.len() >= 5, "{archives:?}");
+    assert!(archives.len() >= 6, "{archives:?}");
     for archive in archives {
         let folder = unpack(&archive);
         let data = format!("-data-dir={}", folder.path().display());

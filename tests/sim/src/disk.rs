@@ -277,6 +277,10 @@ impl Disk for SimDisk {
             if matches!(op, Op::SnapshotChunk { .. } | Op::Snapshot { .. }) && !self.check_writable() {
                 return done.complete(Err(io::ErrorKind::StorageFull.into()));
             }
+            // The simulated disk has no format.
+            if matches!(op, Op::Format(_)) {
+                return done.complete(Ok(()));
+            }
             let lies = self.disks.inner().lies;
             let mut queue = self.queue();
             if queue.dead {

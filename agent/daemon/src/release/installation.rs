@@ -10,7 +10,7 @@ use agent_core::fleet::release::{Candidate, Compatibility, Launch, NodeFacts, Re
 use agent_core::level::HIGHEST_SUPPORTED_LEVEL;
 use agent_endpoints::Api;
 use agent_endpoints::fleet::release::discard;
-use agent_raft::disk::open::FORMAT_VERSION;
+use agent_raft::disk::open::{BASE_FORMAT_VERSION, FORMAT_VERSION};
 use agent_runtime::env::BoxFuture;
 use agent_runtime::task::spawn_blocking;
 use tokio::sync::{Mutex, Notify};
@@ -42,9 +42,14 @@ pub(crate) fn update_dependencies(config: &Config, restart: Arc<Notify>) -> Resu
     let is_permitted = !config.release_keys.is_empty();
     let directory = ReleaseDirectory::in_data_dir(&config.data_dir.clone().unwrap_or_default());
     let record = if is_permitted { directory.load_record() } else { Record::default() };
-    // A version that introduces a disk format must replace this check: it writes the old format during its trial.
-    if config.server.enabled && record.trial.as_ref().is_some_and(|it| it.compatibility.disk_format < FORMAT_VERSION) {
-        return Err(format!("the previous version could not read disk format {FORMAT_VERSION}: install the package"));
+    // A version that changes the layout must replace this check: it writes the old layout during its trial. Formats above
+    // the base format follow the feature level, which does not rise during a trial.
+    if config.server.enabled
+        && record.trial.as_ref().is_some_and(|it| it.compatibility.disk_format < BASE_FORMAT_VERSION)
+    {
+        return Err(format!(
+            "the previous version could not read disk format {BASE_FORMAT_VERSION}: install the package"
+        ));
     }
     let handover = Handover::current().cloned().unwrap_or_else(|| Handover::of_installed_binary(directory));
     let node = NodeFacts {

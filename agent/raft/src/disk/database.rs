@@ -64,7 +64,7 @@ impl Database {
                         set(SNAPSHOT_KEY, record)?;
                         set(SNAPSHOT_ID_KEY, &id.to_le_bytes())?;
                     }
-                    Op::Vote(_) | Op::Standing(_) | Op::SnapshotChunk { .. } | Op::Sync => {}
+                    Op::Vote(_) | Op::Standing(_) | Op::Format(_) | Op::SnapshotChunk { .. } | Op::Sync => {}
                 }
             }
             committed.map(|record| set(COMMITTED_KEY, record)).transpose()?;

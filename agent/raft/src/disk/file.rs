@@ -68,7 +68,7 @@ impl PendingCommit {
                 *self.slot() = Some(op);
                 None
             }
-            Op::Vote(_) | Op::SnapshotChunk { .. } => Some((None, op)),
+            Op::Vote(_) | Op::Format(_) | Op::SnapshotChunk { .. } => Some((None, op)),
             Op::Append(_)
             | Op::Truncate { .. }
             | Op::Purge { .. }

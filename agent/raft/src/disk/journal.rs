@@ -215,7 +215,7 @@ fn encode(ops: &[Op]) -> Option<Vec<u8>> {
             Op::Truncate { from } => push(TRUNCATE_OPCODE, *from, &[]),
             Op::Committed(id) => push(COMMITTED_OPCODE, 0, id),
             Op::Purge { .. } | Op::Snapshot { .. } => return None,
-            Op::Vote(_) | Op::Standing(_) | Op::SnapshotChunk { .. } | Op::Sync => return None,
+            Op::Vote(_) | Op::Standing(_) | Op::Format(_) | Op::SnapshotChunk { .. } | Op::Sync => return None,
         }
     }
     Some(record)

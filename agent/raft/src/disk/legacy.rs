@@ -11,7 +11,7 @@ use redb::{ReadableDatabase, StorageBackend, TableDefinition};
 use super::backend::{HEADER_BYTES, Overlay, PassthroughFile, force_verification_on_open, is_two_phase};
 use super::database::{self, LOG, META, decode_u64, map_redb_error, open_redb, read_meta};
 use super::directory::{Dir, File, Mode, damage_error, none_if_damaged, read_at};
-use super::open::{FORMAT_VERSION, OpenError, WithFileContext};
+use super::open::{BASE_FORMAT_VERSION, FORMAT_VERSION, OpenError, WithFileContext};
 use super::rebuild::Rebuild;
 use super::snapshot_data::{self, CHUNK_BYTES, SnapshotData, SnapshotSource};
 use super::storage::OFFLINE_CACHE_BYTES;
@@ -40,8 +40,8 @@ impl LegacyDirectory {
         let path = || dir.path(LEGACY_DATABASE_FILE_NAME);
         let redb = open_without_modifying(dir).at(path())?;
         match read_meta(&redb, FORMAT_KEY).at(path())?.as_deref() {
-            Some([1..FORMAT_VERSION]) => {}
-            Some([FORMAT_VERSION]) => return Err(manifest::missing_manifest_error(dir)),
+            Some([1..BASE_FORMAT_VERSION]) => {}
+            Some([BASE_FORMAT_VERSION..=FORMAT_VERSION]) => return Err(manifest::missing_manifest_error(dir)),
             Some([found, ..]) if *found > FORMAT_VERSION => {
                 return Err(OpenError::Newer { file: path(), found: *found });
             }
@@ -179,7 +179,7 @@ pub(super) fn write_downgrade_guard(dir: &Dir) -> io::Result<()> {
     let redb = open_redb(PassthroughFile(dir.open(LEGACY_DATABASE_FILE_NAME, Mode::Create)?), OFFLINE_CACHE_BYTES)?;
     map_redb_error(|| {
         let transaction = redb.begin_write()?;
-        transaction.open_table(META)?.insert(FORMAT_KEY, [FORMAT_VERSION].as_slice())?;
+        transaction.open_table(META)?.insert(FORMAT_KEY, [BASE_FORMAT_VERSION].as_slice())?;
         Ok(transaction.commit()?)
     })
 }

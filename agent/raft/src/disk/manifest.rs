@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::RoleState;
 use super::checksum::{CHECKSUM_BYTES, verify_and_strip_checksum, write_checksum};
 use super::directory::{BLOCK_BYTES, Dir, File, Mode, damage_error, none_if_damaged, read_at};
-use super::open::{FORMAT_VERSION, OpenError, WithFileContext};
+use super::open::{BASE_FORMAT_VERSION, FORMAT_VERSION, OpenError, WithFileContext};
 use super::rebuild::Phase;
 
 pub(super) const MANIFEST_FILE_NAMES: [&str; 2] = ["manifest-a", "manifest-b"];
@@ -25,6 +25,9 @@ const TRUNCATIONS_MAX: usize = 96;
 /// The data stored in the manifest.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ManifestContents {
+    /// The disk format, which is the first byte of the block. [`Manifest::store`] sets it.
+    #[serde(skip)]
+    pub format: u8,
     /// The number of updates so far.
     pub sequence: u64,
     pub vote: Option<Vec<u8>>,
@@ -74,7 +77,9 @@ pub(super) fn read_copies(dir: &Dir) -> Result<[Option<ManifestContents>; 2], Op
     let [a, b] = MANIFEST_FILE_NAMES.map(|name| {
         let block = none_if_damaged(dir.open(name, Mode::Read).and_then(|file| read_at(&file, 0, BLOCK_BYTES)));
         match block.at(dir.path(name))?.as_deref().and_then(verify_and_strip_checksum) {
-            Some([FORMAT_VERSION, rest @ ..]) => Ok(postcard::from_bytes(rest).ok()),
+            Some([format, rest @ ..]) if (BASE_FORMAT_VERSION..=FORMAT_VERSION).contains(format) => {
+                Ok(postcard::from_bytes(rest).ok().map(|contents| ManifestContents { format: *format, ..contents }))
+            }
             Some([found, ..]) if *found > FORMAT_VERSION => {
                 Err(OpenError::Newer { file: dir.path(name), found: *found })
             }
@@ -116,6 +121,8 @@ impl Manifest {
     /// Writes `contents` to both copies, starting with the damaged or older copy.
     pub fn store(dir: &Dir, mut contents: ManifestContents) -> Result<Manifest, OpenError> {
         let copies = read_copies(dir)?;
+        // The format never decreases, even if a repair replaces the log.
+        contents.format = copies.iter().flatten().map(|copy| copy.format).fold(BASE_FORMAT_VERSION, u8::max);
         let is_stored = copies.iter().all(|copy| copy.as_ref() == Some(&contents));
         let sequences = copies.map(|copy| copy.map(|copy| copy.sequence));
         if !is_stored {
@@ -171,7 +178,7 @@ impl Manifest {
 
 fn write(file: &File, contents: &ManifestContents) -> io::Result<()> {
     let mut block = [0; BLOCK_BYTES];
-    block[0] = FORMAT_VERSION;
+    block[0] = contents.format;
     postcard::to_slice(contents, &mut block[1..BLOCK_BYTES - CHECKSUM_BYTES]).map_err(io::Error::other)?;
     write_checksum(&mut block);
     file.write(0, &block)?;

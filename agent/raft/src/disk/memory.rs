@@ -30,7 +30,7 @@ impl Records {
                 self.log = self.log.split_off(&(up_to + 1));
                 self.purged = Some(record);
             }
-            Op::Sync => {}
+            Op::Sync | Op::Format(_) => {}
             Op::Standing(standing) => self.standing = standing,
             Op::Vote(record) => self.vote = Some(record),
             Op::Committed(record) => self.committed = Some(record),

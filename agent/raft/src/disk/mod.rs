@@ -101,6 +101,8 @@ pub enum Op {
     Sync,
     /// Replaces the role state.
     Standing(RoleState),
+    /// Raises the disk format to at least this version.
+    Format(u8),
     /// Stores a chunk of the snapshot being written.
     SnapshotChunk {
         /// The snapshot ID.
@@ -124,7 +126,7 @@ impl Op {
     pub fn size_bytes(&self) -> usize {
         match self {
             Op::Append(entries) => entries.iter().map(|(_, bytes)| bytes.len() + 8).sum(),
-            Op::Truncate { .. } | Op::Sync | Op::Standing(_) => 8,
+            Op::Truncate { .. } | Op::Sync | Op::Standing(_) | Op::Format(_) => 8,
             Op::Purge { record, .. } | Op::Snapshot { record, .. } => record.len(),
             Op::Vote(bytes) | Op::Committed(bytes) | Op::SnapshotChunk { bytes, .. } => bytes.len(),
         }

@@ -5,6 +5,7 @@ use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
+use agent_core::level::{GATEWAYS, HIGHEST_SUPPORTED_LEVEL, Level};
 use rustix::io::Errno;
 
 use super::directory::{self, Dir, is_damage};
@@ -14,8 +15,20 @@ use super::rebuild::{self, DAMAGED_FILE_PREFIX, Phase, Rebuild};
 use super::storage::Storage;
 use super::{database, journal, repair};
 
-/// The disk format that this build writes, which is also the newest format that it reads.
-pub const FORMAT_VERSION: u8 = 4;
+/// The disk format of a new or migrated directory, and the first format with the current layout.
+pub const BASE_FORMAT_VERSION: u8 = 4;
+
+/// The newest disk format that this build reads and writes.
+pub const FORMAT_VERSION: u8 = format_for_level(HIGHEST_SUPPORTED_LEVEL);
+
+/// The disk format of a directory whose state has the feature level `level`.
+///
+/// Each level after those of version 0.7 has its own format, with the same layout. A version that lacks the level
+/// therefore refuses the directory, instead of running on a state that it would misread.
+pub(crate) const fn format_for_level(level: Level) -> u8 {
+    let supported = if level < HIGHEST_SUPPORTED_LEVEL { level } else { HIGHEST_SUPPORTED_LEVEL };
+    BASE_FORMAT_VERSION + supported.saturating_sub(GATEWAYS) as u8
+}
 
 /// The name of the Raft directory inside a data directory.
 pub(super) const RAFT_DIRECTORY_NAME: &str = "raft";
@@ -195,7 +208,7 @@ fn migrate(dir: &Dir) -> Result<Manifest, OpenError> {
     if let Some((error, _)) = legacy.gap.take() {
         return Err(error);
     }
-    tracing::info!(directory = %dir.path("").display(), "migrating the raft log to format {FORMAT_VERSION}");
+    tracing::info!(directory = %dir.path("").display(), "migrating the raft log to format {BASE_FORMAT_VERSION}");
     let mut rebuild = Rebuild::begin(dir)?;
     legacy.copy_to(&mut rebuild).at(dir.path(""))?;
     rebuild.commit_migration(Phase::Discard)

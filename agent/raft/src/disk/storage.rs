@@ -128,6 +128,7 @@ impl Storage {
                     self.write_log(&mut pending)?;
                     self.manifest.update(|contents| contents.standing = standing)?;
                 }
+                Op::Format(format) => self.manifest.update(|contents| contents.format = contents.format.max(format))?,
                 Op::SnapshotChunk { id, number, bytes } => self.write_chunk(id, number, &bytes)?,
                 Op::Snapshot { id, ref record } => {
                     let draft = self.draft.take().filter(|(of, _)| *of == id);

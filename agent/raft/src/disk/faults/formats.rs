@@ -11,9 +11,9 @@ use super::file_system::FileSystem;
 use crate::disk::backend::PassthroughFile;
 use crate::disk::database::{self, META, open_redb, read_meta};
 use crate::disk::directory::Mode;
-use crate::disk::open::{self, FORMAT_VERSION, OnDamage, OpenError};
+use crate::disk::open::{self, BASE_FORMAT_VERSION, FORMAT_VERSION, OnDamage, OpenError};
 use crate::disk::verify::Inspection;
-use crate::disk::{Bytes, DiskState, checksum, journal, legacy, manifest};
+use crate::disk::{Bytes, DiskState, Op, checksum, journal, legacy, manifest};
 
 fn golden_directory(name: &str) -> FileSystem {
     let unpacked = tempfile::tempdir().unwrap();
@@ -36,6 +36,10 @@ fn legacy_database(files: &FileSystem) -> redb::Database {
         .unwrap()
 }
 
+fn manifest_formats(files: &FileSystem) -> [Option<u8>; 2] {
+    manifest::read_copies(&files.dir()).unwrap().map(|copy| copy.map(|copy| copy.format))
+}
+
 fn assert_survives_every_power_cut(original: &FileSystem) {
     let before = original.files();
     let expected = contents(original).unwrap();
@@ -49,7 +53,10 @@ fn assert_survives_every_power_cut(original: &FileSystem) {
         // The previous lictor version must find either its own files, unchanged, or a format that it rejects.
         let after = files.files();
         if !before.iter().all(|(name, bytes)| after.get(name) == Some(bytes)) {
-            assert_eq!(*read_meta(&legacy_database(&files), legacy::FORMAT_KEY).unwrap().unwrap(), [FORMAT_VERSION]);
+            assert_eq!(
+                *read_meta(&legacy_database(&files), legacy::FORMAT_KEY).unwrap().unwrap(),
+                [BASE_FORMAT_VERSION]
+            );
         }
         assert!(contents(&files).unwrap() == expected, "cut after {cut} operations");
         assert!(files.files().keys().eq(original.files().keys()), "cut after {cut} operations");
@@ -120,7 +127,7 @@ fn a_newer_format_is_rejected_and_not_repaired() {
     let files = FileSystem::default();
     contents(&files).unwrap();
     files.edit(manifest::MANIFEST_FILE_NAMES[1], |block| {
-        block[0] += 1;
+        block[0] = FORMAT_VERSION + 1;
         checksum::write_checksum(block);
     });
     let before = files.files();
@@ -128,6 +135,46 @@ fn a_newer_format_is_rejected_and_not_repaired() {
     let opened = open::open(&files.dir(), 1 << 20, OnDamage::Repair { expects_other_voters: true });
 
     let error = opened.map(drop).unwrap_err().to_string();
-    assert!(error.contains("has format version 5, but this agent reads versions up to 4"), "{error}");
+    assert!(error.contains("has format version 6, but this agent reads versions up to 5"), "{error}");
     assert!(files.files() == before);
+}
+
+#[test]
+fn opening_a_directory_keeps_its_format() {
+    for (name, format) in [("format-4", 4), ("format-5", 5)] {
+        let files = golden_directory(name);
+        contents(&files).unwrap();
+        assert_eq!(manifest_formats(&files), [Some(format); 2], "{name}");
+    }
+}
+
+#[test]
+fn raising_the_format_survives_a_power_cut_at_any_point() {
+    let original = golden_directory("format-4");
+    let expected = contents(&original).unwrap();
+    for cut in 0.. {
+        let files = FileSystem::from_files(original.files());
+        let mut storage = open::open(&files.dir(), 1 << 20, OnDamage::Fail).unwrap();
+        files.cut_power_after(cut);
+        let is_raised = storage.write([Op::Format(5)]).is_ok();
+        let files = files.after_power_cut(&mut SmallRng::seed_from_u64(cut));
+
+        assert!(contents(&files).unwrap() == expected, "cut after {cut} operations");
+        let [a, b] = manifest_formats(&files);
+        assert_eq!(a, b, "cut after {cut} operations");
+        if is_raised {
+            return assert_eq!(a, Some(5));
+        }
+    }
+}
+
+#[test]
+fn a_repair_keeps_the_format() {
+    let files = golden_directory("format-4");
+    open::open(&files.dir(), 1 << 20, OnDamage::Fail).unwrap().write([Op::Format(5)]).unwrap();
+
+    let old = manifest::read(&files.dir()).unwrap();
+    crate::disk::repair::reset(&files.dir(), old.as_ref()).unwrap();
+
+    assert_eq!(manifest_formats(&files), [Some(5); 2]);
 }

@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use agent_core::level::{GATEWAYS, SAFE_ROLLOUTS, raise_level_command};
 use agent_core::state::command::{KvOp, KvWrite};
 use agent_core::state::{Command, State};
 use agent_core::store::Store;
@@ -11,6 +12,7 @@ use rand::rngs::SmallRng;
 
 use super::*;
 use crate::disk::faults::file_system::{Fault, FileSystem};
+use crate::disk::{checksum, manifest};
 use crate::network::NoPeers;
 use crate::record::encode_log_id;
 use crate::types::log_id;
@@ -343,4 +345,26 @@ async fn the_first_purge_after_startup_shrinks_the_log_file() {
 
     assert_eq!(disk.load().await.unwrap().log_bytes, 40_000);
     assert!(size() < 2 << 20 && full > 8 << 20, "{full} bytes became {}", size());
+}
+
+#[tokio::test]
+async fn the_disk_format_follows_the_feature_level() {
+    let files = FileSystem::default();
+    let formats = || manifest::MANIFEST_FILE_NAMES.map(|name| files.files()[name][0]);
+    for (level, format) in [(GATEWAYS, 4), (SAFE_ROLLOUTS, 5)] {
+        let (consensus, store) = start(&files).await.unwrap();
+        consensus.write(raise_level_command(&store.snapshot(), level)).await.unwrap();
+        consensus.shutdown().await;
+        assert_eq!(formats(), [format; 2], "level {level}");
+    }
+
+    // A crash can leave the level in the log without its format. The next start raises the format.
+    for name in manifest::MANIFEST_FILE_NAMES {
+        files.edit(name, |block| {
+            block[0] = 4;
+            checksum::write_checksum(block);
+        });
+    }
+    start(&files).await.unwrap().0.shutdown().await;
+    assert_eq!(formats(), [5; 2]);
 }
