@@ -2,7 +2,7 @@
 //! the other transport. A pool member or cluster peer does the same with one address.
 
 use std::fmt;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -138,6 +138,19 @@ impl Dialer {
     /// # Errors
     /// The address is malformed, or both transports fail.
     pub async fn dial_hub(&self, address: &str, options: &HubDialOptions) -> Result<Uplink, DialError> {
+        self.dial_hub_avoiding(address, options, &[]).await
+    }
+
+    /// Like [`Dialer::dial_hub`], but tries the canonical IP addresses in `avoided` last, in the given order.
+    ///
+    /// # Errors
+    /// The address is malformed, or both transports fail.
+    pub async fn dial_hub_avoiding(
+        &self,
+        address: &str,
+        options: &HubDialOptions,
+        avoided: &[IpAddr],
+    ) -> Result<Uplink, DialError> {
         let hub = HostPort::parse(address, DEFAULT_PORT)
             .ok_or_else(|| DialError::InvalidAddress { address: address.to_owned() })?;
         let keep_alive = options.keep_alive.clamp(*KEEP_ALIVE_RANGE.start(), *KEEP_ALIVE_RANGE.end());
@@ -145,6 +158,7 @@ impl Dialer {
             dialer: self,
             hub,
             keep_alive,
+            avoided,
             resolved: None,
             silent: Vec::new(),
             causes: Vec::new(),
@@ -176,6 +190,8 @@ struct HubAttempt<'a> {
     dialer: &'a Dialer,
     hub: HostPort,
     keep_alive: Duration,
+    /// The addresses to try last.
+    avoided: &'a [IpAddr],
     resolved: Option<Vec<SocketAddr>>,
     /// The addresses that did not respond over UDP.
     silent: Vec<SocketAddr>,
@@ -208,6 +224,10 @@ impl HubAttempt<'_> {
             self.is_rejected |= !is_allowed;
             is_allowed
         });
+        for avoided in self.avoided {
+            let last: Vec<_> = addresses.extract_if(.., |address| address.ip().to_canonical() == *avoided).collect();
+            addresses.extend(last);
+        }
         self.resolved.insert(addresses).clone()
     }
 

@@ -3,6 +3,7 @@
 //! Every attempt costs several kilobytes of a metered uplink. Attempts are therefore frequent only at the start of an
 //! outage. All delays are random, so that the sites of a restarted hub do not reconnect at the same time.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use crate::Instant;
@@ -22,11 +23,29 @@ const UNREACHABLE_DELAY_LIMITS: [(Duration, Duration); 3] = [
 /// The maximum retry delay after a rejection.
 const REJECTED_DELAY_MAX: Duration = Duration::from_secs(15 * 60);
 
+/// A server that reports the lack of a leader within this time has not waited for one.
+const IMMEDIATE_REFUSAL_TIME: Duration = Duration::from_secs(5);
+
+/// The number of immediate refusals after which the whole hub probably has no leader. Five servers keep their leader if
+/// two are isolated.
+const IMMEDIATE_REFUSALS_MAX: u32 = 2;
+
+/// The extra delay after each further immediate refusal. It replaces the server's wait for a leader, so that a hub
+/// without a quorum gets no more handshakes than a hub that is starting.
+const LEADERLESS_DELAY: Duration = Duration::from_secs(10);
+
+/// How long servers are avoided after the last of them has failed to admit the site. Without a limit, enough dead
+/// addresses could use up every attempt before it reaches a server that has recovered.
+const AVOIDANCE_TIME: Duration = Duration::from_secs(120);
+const AVOIDED_SERVERS_MAX: usize = 16;
+
 /// How a connection attempt ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// No server of the hub responded, or the hub had no leader.
+    /// No server of the hub responded.
     Unreachable,
+    /// A server responded, after this long, that it has no leader.
+    Unavailable(Duration),
     /// The hub rejected the site.
     Rejected,
     /// The connection was open for this long.
@@ -46,6 +65,8 @@ pub struct HubSchedule {
     failures: u32,
     /// Rejections since the last connection.
     rejections: u32,
+    /// Immediate refusals since the last connection.
+    refusals: u32,
     outage_start: Option<Instant>,
     /// When the last connection ended, even if that connection was very short.
     last_closed: Option<Instant>,
@@ -61,6 +82,7 @@ impl HubSchedule {
             is_returning: false,
             failures: 0,
             rejections: 0,
+            refusals: 0,
             outage_start: None,
             last_closed: None,
         }
@@ -90,14 +112,14 @@ impl HubSchedule {
 
     /// Records how an attempt ended, and returns the delay before the next attempt.
     pub fn record_outcome(&mut self, now: Instant, outcome: Outcome, random: u64) -> Duration {
-        if outcome != Outcome::Unreachable {
+        if matches!(outcome, Outcome::Rejected | Outcome::Closed(_)) {
             self.responsive = Some(self.position());
         }
         // A short connection normally does not count as the end of an outage. Otherwise, a site with a flapping uplink
         // would never back off.
         let is_first_in_a_day = self.last_closed.is_none_or(|closed| now.saturating_since(closed) >= DAY);
         if matches!(outcome, Outcome::Closed(_)) {
-            self.last_closed = Some(now);
+            (self.last_closed, self.refusals) = (Some(now), 0);
         }
         match outcome {
             Outcome::Closed(lasted) if lasted >= MINUTE || is_first_in_a_day => {
@@ -105,7 +127,7 @@ impl HubSchedule {
             }
             Outcome::Closed(_) => self.rejections = 0,
             Outcome::Rejected => self.rejections = self.rejections.saturating_add(1),
-            Outcome::Unreachable => {}
+            Outcome::Unreachable | Outcome::Unavailable(_) => {}
         }
         let outage = now.saturating_since(*self.outage_start.get_or_insert(now));
         let limit =
@@ -115,7 +137,44 @@ impl HubSchedule {
             .delay_after_doublings(self.failures)
             .max(up_to(REJECTED_DELAY_MAX).delay_after_doublings(self.rejections));
         self.failures = self.failures.saturating_add(1);
-        with_jitter(delay, random)
+        with_jitter(delay, random) + self.record_refusal(outcome)
+    }
+
+    /// Counts `outcome` if it is an immediate refusal, and returns the extra delay for it.
+    fn record_refusal(&mut self, outcome: Outcome) -> Duration {
+        if !matches!(outcome, Outcome::Unavailable(waited) if waited < IMMEDIATE_REFUSAL_TIME) {
+            return Duration::ZERO;
+        }
+        self.refusals = self.refusals.saturating_add(1);
+        if self.refusals > IMMEDIATE_REFUSALS_MAX { LEADERLESS_DELAY } else { Duration::ZERO }
+    }
+}
+
+/// The hub servers that have recently completed a transport handshake, but have not decided whether to admit the site.
+/// The site tries them after the other addresses of a DNS name.
+#[derive(Clone, Debug, Default)]
+pub struct AvoidedServers {
+    servers: Vec<IpAddr>,
+    last_recorded: Option<Instant>,
+}
+
+impl AvoidedServers {
+    /// Records that `server` has not admitted the site.
+    pub fn record(&mut self, now: Instant, server: IpAddr) {
+        let server = server.to_canonical();
+        let mut servers = self.list(now).to_vec();
+        servers.retain(|other| *other != server);
+        if servers.len() == AVOIDED_SERVERS_MAX {
+            servers.remove(0);
+        }
+        servers.push(server);
+        *self = AvoidedServers { servers, last_recorded: Some(now) };
+    }
+
+    /// The canonical addresses of the servers, with the most recent failure last.
+    pub fn list(&self, now: Instant) -> &[IpAddr] {
+        let is_recent = self.last_recorded.is_some_and(|at| now.saturating_since(at) < AVOIDANCE_TIME);
+        if is_recent { self.servers.as_slice() } else { &[] }
     }
 }
 
@@ -165,6 +224,30 @@ mod tests {
         schedule.select(&addresses, "b");
         schedule.record_outcome(Instant::START, Outcome::Closed(MINUTE), 0);
         assert_eq!(schedule.address(&addresses), Some(&addresses[2]));
+    }
+
+    #[test]
+    fn a_site_retries_quickly_after_two_immediate_refusals_and_slowly_after_more() {
+        let mut schedule = HubSchedule::new(0);
+        let (immediate, late) = (Outcome::Unavailable(Duration::ZERO), Outcome::Unavailable(IMMEDIATE_REFUSAL_TIME));
+        let delays = [immediate, immediate, immediate, late, immediate, Outcome::Closed(MINUTE), immediate]
+            .map(|outcome| schedule.record_outcome(Instant::START, outcome, 0).as_millis());
+        assert_eq!(delays, [500, 1_000, 12_000, 2_500, 12_500, 500, 1_000]);
+    }
+
+    #[test]
+    fn servers_are_avoided_in_the_order_of_their_last_failure_and_only_for_a_while() {
+        let (mut avoided, later) = (AvoidedServers::default(), Instant::START + AVOIDANCE_TIME);
+        let server = |number: u8| IpAddr::from([192, 0, 2, number]);
+        for address in [server(1), server(2), "::ffff:192.0.2.1".parse().unwrap()] {
+            avoided.record(Instant::START, address);
+        }
+        assert_eq!(avoided.list(Instant::START), [server(2), server(1)]);
+        assert!(avoided.list(later).is_empty());
+        avoided.record(later, server(3));
+        assert_eq!(avoided.list(later), [server(3)]);
+        (0..100).for_each(|number| avoided.record(later, server(number)));
+        assert_eq!(avoided.list(later).len(), AVOIDED_SERVERS_MAX);
     }
 
     #[test]

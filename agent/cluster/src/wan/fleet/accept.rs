@@ -10,6 +10,7 @@ use agent_core::fleet::admission::{Applicant, Decision, Rejection, decide};
 use agent_core::fleet::report::ConnectionDetails;
 use agent_core::fleet::wire::{Hello, Verdict, Welcome};
 use agent_core::fleet::{Labels, PinnedCa, is_valid_name};
+use agent_raft::ReadError;
 use agent_tls::WanTls;
 use agent_uplink::Uplink;
 use tokio::io::AsyncReadExt;
@@ -105,6 +106,10 @@ async fn admit(
     let name = &hello.site;
     if !is_valid_name(name) || !hello.server.is_valid() {
         return Err(Rejection::Malformed.into());
+    }
+    // Waiting for a leader would only keep the site from trying another server.
+    if fleet.is_isolated() {
+        return Err(ServerError::Read(ReadError::NoLeader).into());
     }
     // A lagging server may not know about a removal.
     fleet.server().barrier().await?;

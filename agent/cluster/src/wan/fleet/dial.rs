@@ -1,7 +1,7 @@
 //! The site's side of a site connection. The leader keeps one connection to each hub.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use agent_core::ca::invitation::{Invitation, check_can_be_site_of};
 use agent_core::digest::Digest;
 use agent_core::fleet::PinnedCa;
 use agent_core::fleet::admission::Rejection;
-use agent_core::fleet::dial::{HubSchedule, Outcome, find_same_host_other_port};
+use agent_core::fleet::dial::{AvoidedServers, HubSchedule, Outcome, find_same_host_other_port};
 use agent_core::fleet::failover::search_address;
 use agent_core::fleet::hub::{self, Hub, Stage};
 use agent_core::fleet::keep_alive::TcpMove;
@@ -79,12 +79,18 @@ struct AnsweredHandshake {
     /// The digest of the CA that the site presented.
     own_ca: Digest,
     verdict: Verdict,
+    /// How long the hub took to respond.
+    waited: Duration,
 }
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum AttemptError {
     #[error("{0}")]
     Failed(String),
+    #[error("the hub has no leader")]
+    Unavailable { server: IpAddr, waited: Duration },
+    #[error("{cause}")]
+    Unanswered { server: IpAddr, cause: String },
     #[error("the hub rejected this site: {0}")]
     Rejected(Rejection),
     #[error(transparent)]
@@ -114,6 +120,7 @@ pub(super) async fn run(fleet: &Arc<Fleet>, links: &Arc<Links>) {
                 name: name.clone(),
                 transports: TransportChoice::default(),
                 tcp_move: TcpMove::default(),
+                avoided: AvoidedServers::default(),
                 replacement: None,
             };
             running.entry(name).or_insert_with_key(|hub| {
@@ -134,6 +141,7 @@ struct HubConnection {
     name: String,
     transports: TransportChoice,
     tcp_move: TcpMove,
+    avoided: AvoidedServers,
     /// The connection to another hub server, for which the site has left a silent one.
     replacement: Option<(Uplink, DialedHub)>,
 }
@@ -155,14 +163,26 @@ impl HubConnection {
             };
             let outcome = match self.connect_and_serve(&hub, &address).await {
                 Ok(lasted) => Outcome::Closed(lasted),
-                Err(error) => {
-                    self.record_connection_failure(&address, error.to_string());
-                    if matches!(error, AttemptError::Rejected(_)) { Outcome::Rejected } else { Outcome::Unreachable }
-                }
+                Err(error) => self.record_failed_attempt(&address, &error),
             };
             let delay = schedule.record_outcome(fleet.env.now(), outcome, fleet.env.random.u64());
             if self.replacement.is_none() && timeout(delay, self.wait_for_operator_action(&hub)).await.is_ok() {
                 schedule = HubSchedule::new(fleet.env.random.u64());
+            }
+        }
+    }
+
+    /// Records why an attempt has failed and which server to avoid, and returns the outcome for the schedule.
+    fn record_failed_attempt(&mut self, address: &str, error: &AttemptError) -> Outcome {
+        self.record_connection_failure(address, error.to_string());
+        if let AttemptError::Unavailable { server, .. } | AttemptError::Unanswered { server, .. } = error {
+            self.avoided.record(self.fleet.env.now(), *server);
+        }
+        match error {
+            AttemptError::Rejected(_) => Outcome::Rejected,
+            AttemptError::Unavailable { waited, .. } => Outcome::Unavailable(*waited),
+            AttemptError::Failed(_) | AttemptError::Unanswered { .. } | AttemptError::Stalled(_) => {
+                Outcome::Unreachable
             }
         }
     }
@@ -183,7 +203,7 @@ impl HubConnection {
 
     /// Connects, and returns how long the connection lasted.
     async fn connect_and_serve(&mut self, hub: &Hub, address: &str) -> Result<Duration, AttemptError> {
-        let AnsweredHandshake { uplink, ca, own_ca, verdict } = match self.replacement.take() {
+        let AnsweredHandshake { uplink, ca, own_ca, verdict, waited } = match self.replacement.take() {
             Some((uplink, dialed)) => Box::pin(self.introduce(hub, uplink, dialed)).await?,
             None => self.connect(hub, address).await?,
         };
@@ -202,7 +222,7 @@ impl HubConnection {
                 );
                 uplink.closed().await;
             }
-            Verdict::Unavailable => return Err(attempt_error("the hub has no leader")),
+            Verdict::Unavailable => return Err(AttemptError::Unavailable { server: uplink.address().ip(), waited }),
             Verdict::Rejected(reason) => return Err(AttemptError::Rejected(reason)),
         }
         self.transports.record_end(uplink.describe_end(connected.elapsed(), self.keep_alive()));
@@ -240,11 +260,13 @@ impl HubConnection {
         let fleet = &self.fleet;
         let (keep_alive, proxy) = (self.keep_alive(), fleet.settings.proxy.clone());
         let options = HubDialOptions { keep_alive, prefer, proxy };
-        let mut uplink = dialer.dial_hub(address, &options).await.map_err(attempt_error)?;
+        let avoided = self.avoided.list(fleet.env.now());
+        let mut uplink = dialer.dial_hub_avoiding(address, &options, avoided).await.map_err(attempt_error)?;
         // The hub's `wan.extra_tcp_port` does not accept QUIC, but another port of the same host may accept it.
         if (prefer, uplink.transport()) == (Transport::Quic, Transport::Tcp)
             && let Some(other) = find_same_host_other_port(address, &fleet.hub_addresses(&self.name, hub))
-            && let Ok(Ok(better)) = timeout(ALTERNATE_QUIC_PORT_TIMEOUT, dialer.dial_hub(other, &options)).await
+            && let Ok(Ok(better)) =
+                timeout(ALTERNATE_QUIC_PORT_TIMEOUT, dialer.dial_hub_avoiding(other, &options, avoided)).await
             && fleet.authenticate_hub(&self.name, hub, &better).is_ok()
         {
             std::mem::replace(&mut uplink, better)
@@ -289,9 +311,11 @@ impl HubConnection {
             ticket: hub.ticket.clone(),
             wall_ms: fleet.env.clock.wall_ms(),
         };
+        let (server, sent) = (uplink.address().ip(), Instant::now());
         let verdict = uplink.unless_stalled(timeout(DECISION_TIMEOUT, send_hello(&uplink, &hello))).await?;
-        let verdict = verdict.map_err(|_| attempt_error("the hub did not complete the handshake in time"))??;
-        Ok(AnsweredHandshake { uplink, ca, own_ca: hello.ca, verdict })
+        let verdict = verdict.unwrap_or_else(|_| Err(attempt_error("the hub did not complete the handshake in time")));
+        let verdict = verdict.map_err(|error| AttemptError::Unanswered { server, cause: error.to_string() })?;
+        Ok(AnsweredHandshake { uplink, ca, own_ca: hello.ca, verdict, waited: sent.elapsed() })
     }
 
     /// Serves a connection until it ends. Returns its replacement if the site has moved to another hub server.

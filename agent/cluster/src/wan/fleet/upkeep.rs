@@ -45,6 +45,12 @@ impl Fleet {
         );
     }
 
+    /// Whether this server has lost contact with the leader for so long that it serves no sites. A server that has had
+    /// no contact since it started does not count, because its hub may be about to elect a leader.
+    pub(super) fn is_isolated(&self) -> bool {
+        self.deps.consensus.time_without_contact().is_some_and(|silence| silence >= LEADER_CONTACT_TIMEOUT)
+    }
+
     async fn store_site_statuses_periodically(&self) {
         loop {
             sleep(CHECKPOINT_INTERVAL).await;
