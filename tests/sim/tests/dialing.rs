@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use sim::fleet::dialing::{run_hub_growth, run_hub_server_failure, run_quic_firewall};
+use sim::fleet::dialing::{run_hub_growth, run_hub_server_failure, run_hub_server_isolation, run_quic_firewall};
 use sim::fleet::keep_alive::{run_power_cut_during_probe, run_short_nat_timeouts};
 use sim::seeds::Seeds;
 
@@ -14,6 +14,11 @@ fn sites_move_to_hub_servers_that_joined_while_they_were_connected() {
 #[test]
 fn a_site_keeps_its_connection_in_a_short_outage_and_leaves_a_dead_hub_server_within_45_seconds() {
     Seeds { ci: 2, all: 20 }.check(run_hub_server_failure);
+}
+
+#[test]
+fn sites_leave_an_isolated_hub_server_that_shares_a_name_with_the_others() {
+    Seeds { ci: 1, all: 20 }.check(run_hub_server_isolation);
 }
 
 #[test]

@@ -32,7 +32,12 @@ impl Net {
 
     /// Makes `name` resolve to `ip`.
     pub fn set_dns_name(&self, name: &str, ip: IpAddr) {
-        self.inner().names.insert(name.to_owned(), ip);
+        self.set_dns_addresses(name, vec![ip]);
+    }
+
+    /// Makes `name` resolve to all of `ips`.
+    pub fn set_dns_addresses(&self, name: &str, ips: Vec<IpAddr>) {
+        self.inner().names.insert(name.to_owned(), ips);
     }
 
     /// Sets the range of times that a stream survives a partition before it breaks, in microseconds.

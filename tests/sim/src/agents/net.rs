@@ -141,7 +141,7 @@ pub(super) struct Inner {
     /// The hosts that are up, each with the number of its current boot.
     pub(super) up: BTreeMap<IpAddr, u64>,
     /// The addresses of host names.
-    pub(super) names: BTreeMap<String, IpAddr>,
+    pub(super) names: BTreeMap<String, Vec<IpAddr>>,
     pub(super) events: BTreeMap<(u64, u64), Event>,
     numbers: u64,
     pub(super) listeners: BTreeMap<SocketAddr, mpsc::Sender<IncomingConnection>>,

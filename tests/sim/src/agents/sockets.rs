@@ -108,7 +108,8 @@ impl Network for HostNetwork {
     }
 
     fn look_up<'a>(&'a self, name: &'a str, port: u16) -> BoxFuture<'a, io::Result<Vec<SocketAddr>>> {
-        let found = self.net.inner().names.get(name).map(|ip| vec![SocketAddr::new(*ip, port)]);
+        let found: Option<Vec<SocketAddr>> =
+            self.net.inner().names.get(name).map(|ips| ips.iter().map(|ip| SocketAddr::new(*ip, port)).collect());
         Box::pin(async move { found.ok_or_else(|| io::ErrorKind::NotFound.into()) })
     }
 }

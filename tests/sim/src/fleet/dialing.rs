@@ -1,4 +1,5 @@
-//! Scenarios for how a site reaches its hub: a hub that grows, a dead hub server, and a firewall that cuts QUIC.
+//! Scenarios for how a site reaches its hub: a hub that grows, a dead or isolated hub server, and a firewall that cuts
+//! QUIC.
 
 use std::time::Duration;
 
@@ -22,6 +23,10 @@ const FALLBACK_TIME: Duration = Duration::from_secs(180);
 /// The time in which the sites of a dead hub server must be connected to another one.
 const FAILOVER_TIME: Duration = Duration::from_secs(45);
 
+/// The time in which the sites of an isolated hub server must be connected to another one. The server disconnects them
+/// after 20 seconds. The rest covers two attempts, but not a wait for a leader.
+const ISOLATION_TIME: Duration = Duration::from_secs(27);
+
 /// An outage that covers a keepalive and a search for another server, but ends before the idle timeout.
 const SHORT_OUTAGE: Duration = Duration::from_secs(45);
 
@@ -29,6 +34,13 @@ const SHORT_OUTAGE: Duration = Duration::from_secs(45);
 pub fn run_hub_server_failure(seed: u64) -> Report {
     let plan = Plan { hub_is_cluster: true, hub_has_names: seed % 2 == 1, ..Plan::default() };
     simulate(seed, plan, Fleet::check_site_leaves_only_a_dead_server)
+}
+
+/// Cuts the hub server that holds all sites off from the other two. Each of the hub's names resolves to all three.
+pub fn run_hub_server_isolation(seed: u64) -> Report {
+    let mut plan = Plan { hub_is_cluster: true, hub_has_names: true, ..Plan::default() };
+    plan.sites[1].blocks_udp = true;
+    simulate(seed, plan, Fleet::check_sites_leave_an_isolated_server)
 }
 
 /// Grows a hub from one server to three, and destroys the first server. One site stays on, and one is switched off
@@ -65,6 +77,50 @@ impl Fleet {
         // The loss of a young connection makes the site suspect a firewall, but only for a while.
         self.run_for(FALLBACK_TIME)?;
         self.check_connection_survives_short_outage()
+    }
+
+    fn check_sites_leave_an_isolated_server(&mut self) -> Result<(), String> {
+        self.install()?;
+        self.check(RECONNECT_TIME)?;
+        // Isolate a follower, so that the other servers need no election.
+        let hub = self.hub_servers();
+        let follower = hub.iter().copied().find(|node| {
+            let raft = self.host(*node).life.as_ref().and_then(|life| life.consensus());
+            raft.is_some_and(|raft| !raft.leadership().is_self)
+        });
+        let isolated = follower.ok_or("isolation: the hub has no follower")?;
+        let others: Vec<Node> = hub.into_iter().filter(|node| *node != isolated).collect();
+
+        self.resolve_hub_names_to(&[isolated]);
+        self.cut_power(&self.nodes(|node| node.site().is_some()));
+        self.boot_stopped_hosts();
+        self.run_for(RECONNECT_TIME)?;
+        self.check_sites_are_connected_to(&[isolated])?;
+
+        // With so many records for the isolated server, a site that picks one at random rarely gets away.
+        self.resolve_hub_names_to(&[vec![isolated; 14], others.clone()].concat());
+        self.fault.isolated = Some(isolated);
+        self.apply_partitions();
+        self.run_for(ISOLATION_TIME)?;
+        self.check_sites_are_connected_to(&others)
+    }
+
+    fn resolve_hub_names_to(&self, servers: &[Node]) {
+        for node in self.hub_servers() {
+            self.ground.net.set_dns_addresses(&node.name(), servers.iter().map(|server| server.ip()).collect());
+        }
+    }
+
+    /// Checks that the first of `servers` lists every site as connected to one of them.
+    fn check_sites_are_connected_to(&mut self, servers: &[Node]) -> Result<(), String> {
+        let sites = self.request(servers[0], ROOT_TOKEN, "GET sites", "")?.json();
+        let connected = sites.as_array().into_iter().flatten().filter(|view| {
+            view["Status"] == "online" && servers.iter().any(|server| view["HubServer"] == server.name())
+        });
+        if connected.count() != self.plan.sites.len() - 1 {
+            return Err(format!("isolation: not every site is connected to one of {servers:?}: {sites}"));
+        }
+        Ok(())
     }
 
     fn check_connection_survives_short_outage(&mut self) -> Result<(), String> {
