@@ -42,8 +42,8 @@ pub(crate) fn update_dependencies(config: &Config, restart: Arc<Notify>) -> Resu
     let is_permitted = !config.release_keys.is_empty();
     let directory = ReleaseDirectory::in_data_dir(&config.data_dir.clone().unwrap_or_default());
     let record = if is_permitted { directory.load_record() } else { Record::default() };
-    // A version that changes the layout must replace this check: it writes the old layout during its trial. Formats above
-    // the base format follow the feature level, which does not rise during a trial.
+    // A version that changes the layout must replace this check: it writes the old layout during its trial. Formats
+    // above the base format follow the feature level, which does not rise during a trial.
     if config.server.enabled
         && record.trial.as_ref().is_some_and(|it| it.compatibility.disk_format < BASE_FORMAT_VERSION)
     {
