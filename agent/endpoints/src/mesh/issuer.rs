@@ -75,11 +75,12 @@ struct RpcIssuer<'a> {
 impl RpcIssuer<'_> {
     async fn send(&self, method: Method, target: &str, token: &str, body: String) -> Result<Response, ApiError> {
         let request = request(method, target, token, body.into())?;
+        // Boxed, so that a waiting leaf query reserves no memory for the forwarding that it does not use.
         let response = match self.api {
-            Api::Client(client) => client.forward_to_server(&request).await?,
+            Api::Client(client) => Box::pin(client.forward_to_server(&request)).await?,
             Api::Server(server) => {
                 let no_leader = || ApiError::internal(ReadError::NoLeader.to_string());
-                server.forward_to_leader(&request).await.ok_or_else(no_leader)??
+                Box::pin(server.forward_to_leader(&request)).await.ok_or_else(no_leader)??
             }
         };
         match response.status {

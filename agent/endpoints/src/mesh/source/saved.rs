@@ -121,7 +121,8 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> SavedQuery<T> {
         let (context, requested) = (self.source.context(), self.slot.store().revision());
         let result = match self.fallback_deadline(&context) {
             None => self.request_replacement(if index == SAVED_RESULT_INDEX { 0 } else { index }, wait).await,
-            Some(deadline) => match timeout_at(deadline, self.request_until_answered(wait)).await {
+            // Boxed, because only the first request takes this path, and the others wait for minutes.
+            Some(deadline) => match Box::pin(timeout_at(deadline, self.request_until_answered(wait))).await {
                 Ok(result) => result,
                 Err(_) => match self.use_saved_result(&context).await {
                     Some(value) => return Ok(Response { index: SAVED_RESULT_INDEX, value }),
