@@ -1,6 +1,6 @@
 //! A connection that fails as soon as its destination has failed or is no longer trusted.
 
-use std::io;
+use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
@@ -48,11 +48,43 @@ impl AsyncWrite for RevocableStream {
         self.stream_unless_revoked(context)?.poll_write(context, bytes)
     }
 
+    /// TLS passes all of its waiting records at once. Without this method, each record would take a system call.
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.stream_unless_revoked(context)?.poll_write_vectored(context, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.stream_unless_revoked(context)?.poll_flush(context)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.stream_unless_revoked(context)?.poll_shutdown(context)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncWriteExt, duplex};
+    use tokio::sync::oneshot;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn several_buffers_are_written_at_once_until_the_stream_is_revoked() {
+        let ((near, _far), (revoke, revoked)) = (duplex(64), oneshot::channel::<()>());
+        let mut stream = RevocableStream::new(Box::new(near), async { _ = revoked.await }, "revoked");
+        let records = [IoSlice::new(b"one"), IoSlice::new(b"two")];
+        assert_eq!(stream.write_vectored(&records).await.unwrap(), 6);
+
+        drop(revoke);
+        assert_eq!(stream.write_vectored(&records).await.unwrap_err().kind(), io::ErrorKind::ConnectionAborted);
     }
 }

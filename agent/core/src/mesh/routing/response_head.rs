@@ -8,6 +8,9 @@ use std::mem::take;
 /// The headers that decide where a response ends.
 const FRAMING_HEADERS: [&[u8]; 2] = [b"content-length", b"transfer-encoding"];
 
+/// The initial capacity of a repaired head, which saves most heads several reallocations.
+const TYPICAL_HEAD_BYTES: usize = 512;
+
 /// Why a response head cannot be repaired.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ResponseHeadError {
@@ -72,11 +75,16 @@ impl ResponseHeadRepairer {
             let (piece, rest) = input.split_at(end.map_or(input.len(), |end| end + 1));
             input = rest;
             self.bytes_left = self.bytes_left.checked_sub(piece.len()).ok_or(ResponseHeadError::TooLarge)?;
-            self.line.extend_from_slice(piece);
-            if self.head.bytes.is_empty() && !may_be_status_line(&self.line) {
+            let line = if self.line.is_empty() && end.is_some() {
+                piece
+            } else {
+                self.line.extend_from_slice(piece);
+                &self.line[..]
+            };
+            if self.head.bytes.is_empty() && !may_be_status_line(line) {
                 return Err(ResponseHeadError::NotHttp);
             }
-            let Some(line) = self.line.strip_suffix(b"\n") else { break };
+            let Some(line) = line.strip_suffix(b"\n") else { break };
             let is_complete = self.head.add_line(line.strip_suffix(b"\r").unwrap_or(line))?;
             self.line.clear();
             if is_complete {
@@ -113,11 +121,12 @@ impl RepairedHead {
 
     /// Adds the status line. An empty line before it is skipped.
     fn add_status_line(&mut self, line: &[u8]) {
-        let words: Vec<&[u8]> = line.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty()).collect();
-        let Some((version, rest)) = words.split_first() else { return };
-        self.is_interim = rest.first().is_some_and(|status| status.starts_with(b"1") && **status != *b"101");
-        self.bytes = version.to_ascii_uppercase();
-        rest.iter().for_each(|word| self.append_text(word));
+        let mut words = line.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty()).peekable();
+        let Some(version) = words.next() else { return };
+        self.is_interim = words.peek().is_some_and(|status| status.starts_with(b"1") && **status != *b"101");
+        self.bytes.reserve(TYPICAL_HEAD_BYTES);
+        self.bytes.extend(version.iter().map(u8::to_ascii_uppercase));
+        words.for_each(|word| self.append_text(word));
     }
 
     fn add_folded_line(&mut self, text: &[u8]) -> Result<(), ResponseHeadError> {
