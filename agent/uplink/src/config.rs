@@ -63,8 +63,8 @@ pub(crate) struct Config {
     pub allowed: AllowList,
     pub path_mtu: Option<u16>,
     pub server: ServerConfig,
-    /// Like `server`, but sends one packet per system call. quinn otherwise keeps a buffer for ten packets in each
-    /// connection.
+    /// Like `server`, but sends one packet per system call. quinn otherwise keeps a buffer for at least ten packets in
+    /// each connection, which becomes resident as it is used.
     pub compact_server: Arc<ServerConfig>,
     pub pool_client: ClientConfig,
     site_client: ClientConfig,

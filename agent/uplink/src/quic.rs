@@ -28,9 +28,10 @@ use crate::{ConnectError, EndpointError, tunnel};
 /// The timeout of an incoming handshake. Without it, a stalled handshake would last for the idle timeout of 15 minutes.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The number of open connections beyond which new ones use [`Config::compact_server`]. That saves 11 KiB for each
-/// site of a large hub, and costs some CPU time in fast transfers.
-const BATCHING_CONNECTIONS_MAX: usize = 256;
+/// The number of open connections beyond which new ones use [`Config::compact_server`]. That costs some CPU time in
+/// fast transfers. It saves 3 KiB of resident memory for each idle site of a large hub, and up to 12 KiB for each site
+/// that has received a large message.
+pub(crate) const BATCHING_CONNECTIONS_MAX: usize = 256;
 
 /// Accepts and opens WAN connections.
 pub struct QuicEndpoint {

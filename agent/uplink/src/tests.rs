@@ -13,6 +13,7 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use crate::config::STREAM_WINDOW;
+use crate::quic::BATCHING_CONNECTIONS_MAX;
 use crate::*;
 
 const TRANSPORTS: [Transport; 2] = [Transport::Quic, Transport::Tcp];
@@ -115,6 +116,21 @@ async fn one_port_accepts_both_sites_and_wan_pool_members() {
         let (site, accepted) = connect(&hub, address, &dial_options_preferring(transport)).await;
         assert!(site.is_site_to_hub() && accepted.is_site_to_hub());
     }
+}
+
+#[tokio::test]
+async fn a_server_with_many_connections_sends_single_packets_on_further_ones() {
+    let (hub, address) = start_hub(&[]).await;
+    let (dialer, mut open) = (start_endpoint(&[]).dialer(), Vec::new());
+    for _ in 0..=BATCHING_CONNECTIONS_MAX {
+        let (dialed, accepted) = tokio::join!(dialer.dial(address, Transport::Quic), accept(&hub));
+        open.push((dialed.unwrap(), accepted));
+    }
+    let (dialed, accepted) = open.last().unwrap();
+    echo(dialed, accepted, 100_000).await;
+
+    let sent = accepted.shared.connection.stats().udp_tx;
+    assert!(sent.bytes > 100_000 && sent.ios == sent.datagrams, "{sent:?}");
 }
 
 #[tokio::test]

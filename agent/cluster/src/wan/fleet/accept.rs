@@ -47,8 +47,9 @@ pub(super) struct AcceptedSite {
     labels: Labels,
     /// The addresses of the hub's servers that the handshake gives to the site.
     servers: Vec<SocketAddr>,
-    /// The details of the connection; `None` while the device waits for approval.
-    presence: Option<ConnectionDetails>,
+    /// The details of the connection; `None` while the device waits for approval. They are boxed, because the future
+    /// that serves the connection keeps the space of its arguments.
+    presence: Option<Box<ConnectionDetails>>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -144,7 +145,7 @@ async fn admit(
         hub_ca,
         labels,
         servers: live_server_addresses(links),
-        presence: Some(presence),
+        presence: Some(Box::new(presence)),
     })
 }
 
@@ -198,7 +199,9 @@ impl Fleet {
 
 impl AcceptedSite {
     /// Returns a future that serves the connection until the connection ends or the device's record changes.
-    pub fn serve(self, fleet: Arc<Fleet>, links: Arc<Links>, uplink: Uplink) -> ServeSite {
+    pub fn serve(self, fleet: Arc<Fleet>, links: Arc<Links>, mut uplink: Uplink) -> ServeSite {
+        // Only the handshake needs the site's certificates, which take about 1 kB.
+        uplink.chain = Arc::default();
         let span = info_span!("site_connection", site = self.name);
         Box::pin(self.serve_connection(fleet, links, uplink).instrument(span))
     }
@@ -209,7 +212,7 @@ impl AcceptedSite {
             return Box::pin(keep_open_while_awaiting_approval(fleet, &name, &ca, &uplink)).await;
         };
         tracing::info!(site = name, address = %uplink.address(), "site connected");
-        let _registration = fleet.connections.add_local(&name, &uplink, presence);
+        let _registration = fleet.connections.add_local(&name, &uplink, *presence);
         // Another server may have announced this site during the handshake.
         let check_duplicate = async {
             Box::pin(fleet.close_if_duplicate(&name)).await;

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use agent_core::fleet::clients::application::RelayedApplication;
-use agent_core::fleet::delivery::{ChunkId, FetchReply};
+use agent_core::fleet::delivery::{BundleVersion, ChunkId, FetchReply};
 use agent_core::fleet::release::FILE_BYTES_MAX;
 use agent_core::fleet::release::transfer::{self, ReleaseRequest};
 use agent_core::fleet::trailer::{decode, encode};
@@ -80,6 +80,15 @@ enum ServeError {
 
 /// The share of a call to another site in the limits of its source and its destination.
 type ForwardingSlots<'a> = (SemaphorePermit<'a>, OwnedSemaphorePermit);
+
+/// The requests that every site keeps open for as long as it is connected.
+enum LongLived {
+    Reports,
+    Follow(BundleVersion),
+}
+
+/// A long-lived request, with its stream and its share of the limit on open requests.
+type LongLivedStream<'a> = (LongLived, Box<dyn Stream>, SemaphorePermit<'a>);
 
 struct Connection {
     fleet: Arc<Fleet>,
@@ -183,8 +192,27 @@ impl Connection {
         Some([self.buffers.reserve(bytes)?, self.fleet.buffers.reserve(bytes)?])
     }
 
-    /// Every kind of request is boxed, so that the long-lived streams of an idle site hold only their own state.
-    async fn serve_stream(self: Arc<Self>, mut stream: Box<dyn Stream>, class: TrafficClass) -> Result<(), ServeError> {
+    /// Serves one stream. Each step is boxed, so that the long-lived streams of an idle site hold only their own state.
+    async fn serve_stream(self: Arc<Self>, stream: Box<dyn Stream>, class: TrafficClass) -> Result<(), ServeError> {
+        let Some((kind, stream, _open)) = Box::pin(self.serve_request(stream, class)).await? else { return Ok(()) };
+        match kind {
+            LongLived::Reports => Box::pin(self.serve_reports(stream)).await,
+            LongLived::Follow(from) => {
+                self.transferred.fetch_add(SUBSCRIPTION_COST_BYTES, Ordering::Relaxed);
+                let (RemoteEnd::Site(name), Ok(_only)) = (&self.remote, self.following.try_acquire()) else {
+                    return Ok(());
+                };
+                Ok(Box::pin(self.fleet.send_updates(name, from, stream)).await?)
+            }
+        }
+    }
+
+    /// Reads a request and serves it, unless it is [`LongLived`].
+    async fn serve_request(
+        &self,
+        mut stream: Box<dyn Stream>,
+        class: TrafficClass,
+    ) -> Result<Option<LongLivedStream<'_>>, ServeError> {
         let bytes_max =
             if matches!(self.remote, RemoteEnd::Site(_)) { quota::REQUEST_BYTES_MAX } else { PAYLOAD_BYTES_MAX };
         let length = with_transfer_timeout(0, stream.read_u32()).await? as usize;
@@ -192,7 +220,8 @@ impl Connection {
             return Err(ServeError::Malformed(format!("the request is too large ({length} bytes)")));
         }
         let Some(reserved) = self.reserve_buffer_bytes(length) else {
-            return Ok(Box::pin(self.respond(stream, overloaded_response())).await?);
+            Box::pin(self.respond(stream, overloaded_response())).await?;
+            return Ok(None);
         };
         let message = with_transfer_timeout(length, read_exactly(&mut stream, length)).await?;
         let request = match split_message(&message).map_err(|error| ServeError::Malformed(error.to_string()))? {
@@ -200,7 +229,8 @@ impl Connection {
                 if trailer.len() <= TUNNEL_TRAILER_BYTES_MAX =>
             {
                 drop(message);
-                return Ok(Box::pin(self.serve_tunnel((call, trailer), reserved, stream, class)).await?);
+                Box::pin(self.serve_tunnel((call, trailer), reserved, stream, class)).await?;
+                return Ok(None);
             }
             request => request,
         };
@@ -209,29 +239,23 @@ impl Connection {
         } else {
             drop(class);
         }
-        let Ok(_open) = self.requests.try_acquire() else {
-            return Box::pin(reject_request_over_limit(stream, self.requests_max)).await;
+        let Ok(open) = self.requests.try_acquire() else {
+            Box::pin(reject_request_over_limit(stream, self.requests_max)).await?;
+            return Ok(None);
         };
         match request {
             (SiteRequest::Ping, trailer) => Box::pin(self.serve_ping(&trailer, stream)).await?,
             (SiteRequest::Call(call), body) => Box::pin(self.serve_call(&call, &body, stream)).await?,
-            (SiteRequest::Reports, body) if body.is_empty() => Box::pin(self.serve_reports(stream)).await?,
+            (SiteRequest::Reports, body) if body.is_empty() => return Ok(Some((LongLived::Reports, stream, open))),
             (SiteRequest::Reports, _) => return Err(ServeError::Malformed("a report stream has no payload".into())),
-            (SiteRequest::Follow(from), _) => {
-                drop((message, reserved));
-                self.transferred.fetch_add(SUBSCRIPTION_COST_BYTES, Ordering::Relaxed);
-                let (RemoteEnd::Site(name), Ok(_only)) = (&self.remote, self.following.try_acquire()) else {
-                    return Ok(());
-                };
-                Box::pin(self.fleet.send_updates(name, from, stream)).await?;
-            }
+            (SiteRequest::Follow(from), _) => return Ok(Some((LongLived::Follow(from), stream, open))),
             (SiteRequest::Fetch(chunks), _) => Box::pin(self.serve_chunks(&chunks, stream)).await?,
             (SiteRequest::Forward(request), _) => match &self.remote {
                 RemoteEnd::Hub(hub) => self.handlers.forward_from_hub(hub, request, stream).await,
                 RemoteEnd::Site(_) => return Err(ServeError::Malformed("only a hub can forward a port".into())),
             },
         }
-        Ok(())
+        Ok(None)
     }
 
     /// Returns the trailer of the response to a ping about a site's client agents; `None` for any other ping.
