@@ -157,7 +157,7 @@ impl Services {
         };
         tokio::select! {
             biased;
-            () = proxy.serve_after_client_hello(start, caller, unlinked.clone()) => {}
+            () = proxy.serve_after_client_hello(Box::new(start), caller, unlinked.clone()) => {}
             () = drained => {}
         }
     }

@@ -67,16 +67,17 @@ impl InboundProxy {
             .effective_inbound_settings(self.local_service().config)
             .handshake_timeout
             .unwrap_or(HANDSHAKE_TIMEOUT);
+        let hello = Box::pin(timeout(limit, LazyConfigAcceptor::new(Acceptor::default(), stream)));
         // Health checks connect without sending anything, so a failure here is not logged.
-        if let Ok(Ok(start)) = timeout(limit, LazyConfigAcceptor::new(Acceptor::default(), stream)).await {
-            self.serve_after_client_hello(start, caller, shutdown).await;
-        }
+        let Some(start) = hello.await.ok().and_then(Result::ok).map(Box::new) else { return };
+        self.serve_after_client_hello(start, caller, shutdown).await;
     }
 
-    /// Serves a connection whose `ClientHello` has been read.
+    /// Serves a connection whose `ClientHello` has been read. `start` is boxed, because each future that takes it keeps
+    /// its space for as long as the connection lasts.
     pub async fn serve_after_client_hello(
         self: Arc<Self>,
-        start: StartHandshake<Box<dyn Stream>>,
+        start: Box<StartHandshake<Box<dyn Stream>>>,
         caller: Caller,
         shutdown: Shutdown,
     ) {
@@ -97,7 +98,7 @@ impl InboundProxy {
 
     async fn serve_connection(
         self: &Arc<Self>,
-        start: StartHandshake<Box<dyn Stream>>,
+        start: Box<StartHandshake<Box<dyn Stream>>>,
         caller: Caller,
         shutdown: Shutdown,
     ) -> Result<(), String> {
@@ -146,7 +147,7 @@ impl InboundProxy {
 
     async fn authenticate(
         &self,
-        start: StartHandshake<Box<dyn Stream>>,
+        start: Box<StartHandshake<Box<dyn Stream>>>,
         is_http: bool,
     ) -> Result<(Box<dyn Stream>, MeshClient), String> {
         let identity = &self.context.identity;
