@@ -30,9 +30,9 @@ pub const SAVED_STATE_BYTES_MAX: u64 = (1 << 36) - 1;
 /// The maximum snapshot size that [`super::Command::Restore`] accepts, in bytes.
 pub const RESTORE_COMMAND_BYTES_MAX: u64 = 1 << 30;
 
-/// The number of staged chunks that are joined into one allocation. The allocator returns a large allocation to the
-/// system as soon as it is freed. A small allocation that another thread frees may stay resident, which would double
-/// the peak memory of a restore.
+/// The number of staged chunks that are joined into one allocation. In the static binaries, the allocator returns an
+/// allocation of more than 16 MiB to the system as soon as it is freed (see `cross/binary`). A small allocation that
+/// another thread frees may stay resident, which would double the peak memory of a restore.
 const CHUNKS_PER_BLOCK: usize = 65;
 
 /// [`RESTORE_CHUNK_BYTES`] as a `usize`.
