@@ -69,7 +69,9 @@ impl Signature {
 
     /// Like [`Signature::verifies`], for a purpose that has its own prefix.
     pub(crate) fn verifies_in_domain(&self, prefix: &[u8], digest: &Digest) -> bool {
-        UnparsedPublicKey::new(&ED25519, self.key.0).verify(&message_to_sign(prefix, digest), &self.bytes()).is_ok()
+        // Anyone can forge signatures for the key of all zeros, which an operator may have configured as a placeholder.
+        let key = UnparsedPublicKey::new(&ED25519, self.key.0);
+        self.key.0 != [0; 32] && key.verify(&message_to_sign(prefix, digest), &self.bytes()).is_ok()
     }
 }
 
@@ -159,6 +161,13 @@ mod tests {
         let read = SigningKey::from_pkcs8(&pkcs8).unwrap();
         assert_eq!(read.public(), key.public());
         assert!(SigningKey::from_pkcs8(&pkcs8[1..]).is_err());
+    }
+
+    #[test]
+    fn no_signature_is_valid_for_the_key_of_all_zeros() {
+        // Ed25519 accepts this signature for about one in four messages.
+        let forged = Signature::new(PublicKey([0; 32]), &[0; 64]);
+        assert!(!(0..=u8::MAX).any(|number| forged.verifies(&Digest::of(&[number]))));
     }
 
     #[test]
