@@ -4,8 +4,9 @@
                                   wrote for it (LICTOR_MAP). Runs a server and a client of it under qemu-user, which logs what runs.
     order.py symbols FILE         prints the symbols of an object file that order.txt lists, for the linker's --symbol-ordering-file
 
-Names are as the compiler mangles them, without the hash and the number at the end, which differ from build to build: a name stands for
-all instances of a generic function. What is new and not listed makes more of the binary resident, up to 64 KiB for each function that lies
+A Rust function is listed as a digest of its mangled name, which includes its type arguments and can be thousands of bytes long. The
+digest omits the parts that differ between builds: crate hashes, the offsets of back references, and the number at the end.
+What is new and not listed makes more of the binary resident, up to 64 KiB for each function that lies
 alone (77 of 10,000 made it 1.3 MB): before a release, list it again by
 
     for flavor in edge full; do
@@ -14,6 +15,7 @@ alone (77 of 10,000 made it 1.3 MB): before a release, list it again by
 """
 
 import bisect
+import hashlib
 import os
 import platform
 import re
@@ -25,7 +27,9 @@ import time
 from agent import NETWORK, Agent
 
 LIST = os.path.join(os.path.dirname(os.path.abspath(__file__)), "order.txt")
-HASH = re.compile(r"(17h[0-9a-f]{16}E.*|(?<=.)\.\d+)$")
+HASH = re.compile(r"(?<=.)\.(llvm\.)?\d+$")
+CRATE_HASH = re.compile(r"Cs[0-9A-Za-z]{6,11}_")
+BACK_REFERENCE = re.compile(r"B[0-9A-Za-z]{0,3}_")
 # Code that several functions share. Its names are numbers, and there is little of it.
 SHARED = re.compile(r"OUTLINED_FUNCTION_\d+$")
 IDLE_S = 60
@@ -34,7 +38,10 @@ LOADED_AT = 0x4000000000
 
 
 def bare(symbol):
-    return HASH.sub("", symbol)
+    name = HASH.sub("", symbol)
+    if not name.startswith("_R"):
+        return name
+    return hashlib.sha256(BACK_REFERENCE.sub("B", CRATE_HASH.sub("C", name)).encode()).hexdigest()[:12]
 
 
 def symbols(path):
