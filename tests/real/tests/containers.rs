@@ -92,11 +92,11 @@ impl Engine {
     }
 }
 
-/// Serves the single request on a connection.
+/// Serves the single request on a connection. A killed agent can close the connection at any point.
 fn serve(mut stream: UnixStream, state: &Mutex<State>) {
     let mut reader = BufReader::new(stream.try_clone().expect("it is open"));
     let (mut line, mut length) = (String::new(), 0);
-    reader.read_line(&mut line).expect("a request");
+    let Ok(1..) = reader.read_line(&mut line) else { return };
     let mut header = String::new();
     while reader.read_line(&mut header).is_ok_and(|read| read > 2) {
         if let Some(value) = header.to_lowercase().strip_prefix("content-length:") {
@@ -105,13 +105,14 @@ fn serve(mut stream: UnixStream, state: &Mutex<State>) {
         header.clear();
     }
     let mut body = vec![0; length];
-    reader.read_exact(&mut body).expect("its body");
+    let Ok(()) = reader.read_exact(&mut body) else { return };
     let mut state = state.lock().expect("nobody panicked");
     let path = line.split(' ').nth(1).expect("a path");
     if path.starts_with("/events?") {
         let head = "HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nTransfer-Encoding: chunked\r\n\r\n";
-        stream.write_all(head.as_bytes()).expect("it reads");
-        state.followers.push(stream);
+        if stream.write_all(head.as_bytes()).is_ok() {
+            state.followers.push(stream);
+        }
         return;
     }
     let parts: Vec<&str> = path.trim_start_matches('/').split('/').collect();
@@ -133,7 +134,7 @@ fn serve(mut stream: UnixStream, state: &Mutex<State>) {
             // Standard output, then standard error, each prefixed with its length.
             let output = b"\x01\0\0\0\0\0\0\x03up \x02\0\0\0\0\0\0\x02ok";
             let head = "HTTP/1.1 200 OK\r\nContent-Type: application/vnd.docker.raw-stream\r\n\r\n";
-            stream.write_all(&[head.as_bytes(), output].concat()).expect("it reads");
+            let _ = stream.write_all(&[head.as_bytes(), output].concat());
             return;
         }
         ["exec", "e1", "json"] => {
