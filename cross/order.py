@@ -25,6 +25,7 @@ import tempfile
 import time
 
 from agent import NETWORK, Agent
+from constrained import churn
 
 LIST = os.path.join(os.path.dirname(os.path.abspath(__file__)), "order.txt")
 HASH = re.compile(r"(?<=.)\.(llvm\.)?\d+$")
@@ -33,6 +34,8 @@ BACK_REFERENCE = re.compile(r"B[0-9A-Za-z]{0,3}_")
 # Code that several functions share. Its names are numbers, and there is little of it.
 SHARED = re.compile(r"OUTLINED_FUNCTION_\d+$")
 IDLE_S = 60
+# Enough turns of the soak test to fill the journal several times.
+TURNS = 400
 # Where qemu loads a program that may lie anywhere.
 LOADED_AT = 0x4000000000
 
@@ -90,6 +93,8 @@ def trace(binary, mapped):
                 agents.append(Agent([*emulator, binary], folder, ["-profile=edge", *role]))
                 agents[-1].wait_for_leader()
                 use(agents[-1])
+            for turn in range(TURNS):
+                churn(*agents, turn)
             time.sleep(IDLE_S)
         finally:
             for agent in agents:
