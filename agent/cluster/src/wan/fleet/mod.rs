@@ -28,6 +28,7 @@
 //! sorted_lookup.rs joins the tables of all sites
 //! status.rs       the sites as operators see them
 //! hub_updates.rs  tells a connected site its new ticket and the hub's new servers
+//! targets_cache.rs the revision that each site should run
 //! traffic.rs      the hub counts each site's traffic
 //! transport.rs    the interface that the rest of `wan` calls
 //! tunnel.rs       the flow control of a mesh tunnel
@@ -65,6 +66,7 @@ mod rotation;
 mod siblings;
 mod sorted_lookup;
 mod status;
+mod targets_cache;
 mod traffic;
 mod transport;
 mod tunnel;
@@ -169,6 +171,7 @@ pub struct Fleet {
     instance: u64,
     connections: connections::Connections,
     records: records::RecordCache,
+    targets: targets_cache::TargetsCache,
     reports: reports::Reports,
     reported_failures: history::ReportedFailures,
     statuses: reporting::ReceivedStatuses,
@@ -207,6 +210,7 @@ impl Fleet {
             instance: wan.env.random.u64(),
             connections: connections::Connections::new(wan.env.clone()),
             records: records::RecordCache::default(),
+            targets: targets_cache::TargetsCache::default(),
             reports: reports::Reports::default(),
             reported_failures: history::ReportedFailures::default(),
             statuses: reporting::ReceivedStatuses::default(),

@@ -28,7 +28,6 @@ const CLOCK_SKEW_MS_MAX: u64 = 60 * 60 * 1000;
 /// A cache of the values that would be too slow to compute for each site in each query.
 #[derive(Default)]
 pub(super) struct ViewCache {
-    targets: Mutex<(Index, Option<Arc<Targets>>)>,
     /// The device views by site name, each with the site record that the view was computed from.
     devices: Mutex<BTreeMap<String, (Weak<Site>, DeviceView)>>,
     relabeled: Mutex<RelabeledSites>,
@@ -120,11 +119,7 @@ impl Fleet {
     }
 
     pub(super) fn current_targets(&self, state: &State) -> Option<Arc<Targets>> {
-        let (mut cached, index) = (self.views.targets.lock(), Targets::index(state));
-        if cached.0 != index {
-            *cached = (index, Targets::load(state).map(Arc::new));
-        }
-        cached.1.clone()
+        self.targets.get(state)
     }
 
     /// Returns the state of every site in the registry, sorted by name, without what depends on its desired revision.

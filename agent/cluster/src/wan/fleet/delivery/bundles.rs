@@ -1,4 +1,4 @@
-//! The hub's cache of decoded targets, revisions, bundles and updates. Sites with equal bundles share the cached
+//! The hub's cache of decoded revisions, bundles and updates. Sites with equal bundles share the cached
 //! values. Content with placeholders is expanded here, and exists only while its bundle is cached.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -14,7 +14,6 @@ use agent_core::fleet::desired::{Bundle, Comparison, ExpandedContents, Expansion
 use agent_core::fleet::registry::Site;
 use agent_core::fleet::release::transfer::part_of_item;
 use agent_core::fleet::report::SiteState;
-use agent_core::fleet::rollout::Targets;
 use agent_core::state::State;
 use agent_core::state::tables::{Collection, Index};
 use bytes::Bytes;
@@ -129,7 +128,6 @@ impl BundleSource {
 
 #[derive(Default)]
 pub(super) struct BundleCache {
-    targets: Mutex<(Index, Option<Arc<Targets>>)>,
     /// The decoded revisions, with the most recently used revision last.
     revisions: Mutex<VecDeque<Arc<DecodedRevision>>>,
     /// The lock that connections hold while they decode a revision, so that only one of them does.
@@ -138,15 +136,6 @@ pub(super) struct BundleCache {
 }
 
 impl BundleCache {
-    /// The revision that a site should run. `None` if the hub has no desired state.
-    pub fn target_revision(&self, state: &State, name: &str) -> Option<RevisionId> {
-        let (mut cached, index) = (self.targets.lock(), Targets::index(state));
-        if cached.0 != index {
-            *cached = (index, Targets::load(state).map(Arc::new));
-        }
-        cached.1.as_ref().map(|targets| targets.revision(name))
-    }
-
     /// Returns the inputs for a site's bundle at revision `id`, or `None` if the revision is not stored or cannot
     /// be expanded for the site.
     pub async fn load_bundle_source(
@@ -206,6 +195,11 @@ impl BundleCache {
 }
 
 impl Fleet {
+    /// The revision that a site should run. `None` if the hub has no desired state.
+    pub(super) fn target_revision(&self, state: &State, name: &str) -> Option<RevisionId> {
+        Some(self.current_targets(state)?.revision(name))
+    }
+
     /// The digest of the items that a revision gives a site. `None` if the site can get no bundle of that revision.
     pub async fn items_digest(&self, name: &str, record: &Arc<Site>, id: RevisionId) -> Option<Digest> {
         let state = self.deps.store.snapshot();

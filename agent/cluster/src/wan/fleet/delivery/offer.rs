@@ -93,7 +93,7 @@ impl Fleet {
 
     pub(super) async fn target_bundle_source(&self, state: &Arc<State>, site: &str) -> Option<BundleSource> {
         let bundles = &self.delivery.bundles;
-        bundles.load_bundle_source(state, bundles.target_revision(state, site)?, site, self.site(site)?).await
+        bundles.load_bundle_source(state, self.target_revision(state, site)?, site, self.site(site)?).await
     }
 
     /// The bundle of the active rollout, if the site has a window and may prefetch that bundle.

@@ -144,7 +144,7 @@ impl Fleet {
         let (state, bundles) = (self.deps.store.snapshot(), &self.delivery.bundles);
         let Some(record) = self.site(site) else { return false };
         let stable = state.rollout_head().map(|head| head.stable);
-        for revision in bundles.target_revision(&state, site).into_iter().chain(stable) {
+        for revision in self.target_revision(&state, site).into_iter().chain(stable) {
             let source = bundles.load_bundle_source(&state, revision, site, record.clone()).await;
             if source.is_some_and(|source| state.bundle_downloads(&source.bundle(site).bundle.items).contains(blob)) {
                 return true;
