@@ -1,23 +1,23 @@
 """Keeps together in a binary what an agent uses, so that little of it is resident: the kernel maps 64 KiB around each page that is touched.
 
-    order.py trace BINARY MAP     prints the functions an agent touches, for order.txt; BINARY is of this machine, MAP what cross/ld
-                                  wrote for it (LICTOR_MAP). Runs a server and a client of it under qemu-user, which logs what runs.
+    order.py trace BINARY MAP     prints the functions an agent touches, for order.txt; MAP is the linker map that cross/ld
+                                  wrote for BINARY (LICTOR_MAP). Runs a server and a client of it under qemu-user, which logs what runs.
     order.py symbols FILE         prints the symbols of an object file that order.txt lists, for the linker's --symbol-ordering-file
 
 A Rust function is listed as a digest of its mangled name, which includes its type arguments and can be thousands of bytes long. The
 digest omits the parts that differ between builds: crate hashes, the offsets of back references, and the number at the end.
 What is new and not listed makes more of the binary resident, up to 64 KiB for each function that lies
-alone (77 of 10,000 made it 1.3 MB): before a release, list it again by
+alone (77 of 10,000 made it 1.3 MB). Each build inlines different functions, so trace all four before a release:
 
-    for flavor in edge full; do
-        python3 cross/order.py trace "$(LICTOR_MAP=/tmp/$flavor.map just binary x86_64 $flavor)" /tmp/$flavor.map
-    done | LC_ALL=C sort -u >/tmp/order.txt && mv /tmp/order.txt cross/
+    touch cross/order.txt    # link again, to get the maps
+    for architecture in x86_64 aarch64; do for flavor in edge full; do
+        python3 cross/order.py trace "$(LICTOR_MAP=/tmp/lictor.map just binary $architecture $flavor)" /tmp/lictor.map
+    done; done | LC_ALL=C sort -u >/tmp/order.txt && mv /tmp/order.txt cross/
 """
 
 import bisect
 import hashlib
 import os
-import platform
 import re
 import subprocess
 import sys
@@ -27,7 +27,8 @@ import time
 from agent import NETWORK, Agent
 from constrained import churn
 
-LIST = os.path.join(os.path.dirname(os.path.abspath(__file__)), "order.txt")
+HERE = os.path.dirname(os.path.abspath(__file__))
+LIST = os.path.join(HERE, "order.txt")
 HASH = re.compile(r"(?<=.)\.(llvm\.)?\d+$")
 CRATE_HASH = re.compile(r"Cs[0-9A-Za-z]{6,11}_")
 BACK_REFERENCE = re.compile(r"B[0-9A-Za-z]{0,3}_")
@@ -36,8 +37,8 @@ SHARED = re.compile(r"OUTLINED_FUNCTION_\d+$")
 IDLE_S = 60
 # Enough turns of the soak test to fill the journal several times.
 TURNS = 400
-# Where qemu loads a program that may lie anywhere.
-LOADED_AT = 0x4000000000
+# The offset at which qemu loads a binary. Only the x86_64 binaries are position-independent.
+LOADED_AT = {"x86_64": 0x4000000000, "aarch64": 0}
 
 
 def bare(symbol):
@@ -82,6 +83,7 @@ def use(agent):
 
 
 def trace(binary, mapped):
+    architecture = subprocess.check_output([os.path.join(HERE, "architecture"), binary], text=True).strip()
     placed = functions(mapped)
     starts = [start for start, _, _ in placed]
     touched = set()
@@ -89,7 +91,7 @@ def trace(binary, mapped):
         agents = []
         try:
             for name, role in (("server", ["-server", "-bootstrap"]), ("client", [f"-retry-join=127.90.{NETWORK}.1"])):
-                emulator = [f"qemu-{platform.machine()}-static", "-d", "in_asm", "-D", f"{folder}/{name}.log"]
+                emulator = [f"qemu-{architecture}-static", "-d", "in_asm", "-D", f"{folder}/{name}.log"]
                 agents.append(Agent([*emulator, binary], folder, ["-profile=edge", *role]))
                 agents[-1].wait_for_leader()
                 use(agents[-1])
@@ -103,7 +105,7 @@ def trace(binary, mapped):
             with open(f"{folder}/{name}.log", encoding="utf-8", errors="replace") as log:
                 for line in log:
                     if at := re.match(r"0x([0-9a-f]+):", line):
-                        address = int(at[1], 16) - LOADED_AT
+                        address = int(at[1], 16) - LOADED_AT[architecture]
                         place = bisect.bisect(starts, address) - 1
                         if place >= 0 and address < placed[place][0] + placed[place][1]:
                             touched.add(bare(placed[place][2]))
