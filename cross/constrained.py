@@ -38,6 +38,16 @@ def service(number):
     return {"ID": f"web-{number}", "Name": f"web-{number}", "Port": 8000 + number, "Tags": ["v1"], "Check": check}
 
 
+def drop_from_page_cache(binary: str) -> None:
+    """Makes the next run read the binary from disk, as after a boot.
+
+    The kernel caches a newly written file in large blocks and maps each block whole, which adds megabytes of resident memory.
+    """
+    with open(binary, "rb") as file:
+        os.fsync(file.fileno())
+        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+
+
 def watch(agents):
     """What each takes while nothing happens, in the words of the tables."""
     time.sleep(SETTLE_S)
@@ -72,6 +82,8 @@ def measure(dist, architectures):
     path = lambda architecture, flavour: os.path.join(dist, f"lictor-{version}-{architecture}-unknown-linux-musl-{flavour}")
     emulator = lambda architecture: [] if architecture == platform.machine() else [f"qemu-{architecture}-static"]
     native = path(platform.machine(), "full")
+    for build in builds:
+        drop_from_page_cache(path(*build))
     agents = []
     with tempfile.TemporaryDirectory(prefix="lictor-constrained-") as folder:
 
