@@ -179,6 +179,8 @@ def soak(binary, minutes):
         sys.exit(f"{binary} can't be run")
     if os.geteuid() != 0:
         sys.exit("a memory cgroup takes root")
+    # This also charges the binary's pages to the agents' cgroups, instead of to the process that cached them.
+    drop_from_page_cache(binary)
     agents, groups = [], []
     with tempfile.TemporaryDirectory(prefix="lictor-soak-") as folder:
         try:
