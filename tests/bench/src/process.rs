@@ -11,6 +11,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
+use rustix::fs::{Advice, fadvise};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// The number of file descriptors that the agents and the load generator need for 10,000 watchers.
@@ -103,6 +104,17 @@ pub fn peak_resident_bytes(id: u32) -> io::Result<u64> {
 /// The process has exited.
 pub fn reset_peak(id: u32) -> io::Result<()> {
     fs::write(format!("/proc/{id}/clear_refs"), "5")
+}
+
+/// Drops `binary` from the page cache, as a reboot does. The kernel caches a newly written file in larger chunks and
+/// maps more of it for each page fault, which adds up to 4 MB to the resident memory of its processes.
+///
+/// # Errors
+/// The file cannot be opened or synced.
+pub fn drop_from_page_cache(binary: &Path) -> io::Result<()> {
+    let file = fs::File::open(binary)?;
+    file.sync_all()?;
+    Ok(fadvise(&file, 0, None, Advice::DontNeed)?)
 }
 
 /// Reads the counters of this process.

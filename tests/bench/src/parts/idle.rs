@@ -6,6 +6,7 @@ use std::time::Duration;
 use real::address::unique_address;
 
 use crate::options::{Options, SystemKind};
+use crate::process::drop_from_page_cache;
 use crate::report::{ANONYMOUS_MEMORY, CPU_PERCENT, Figure, Metric, RESIDENT_MEMORY, TOTAL_WRITTEN, bytes_to_mib};
 use crate::subject::{Mode, ProcessUnderTest, Role, Target};
 
@@ -37,6 +38,7 @@ pub fn measure_idle_server(options: &Options, kind: SystemKind) -> io::Result<Ve
 
 /// Measures the memory of a new server with the `edge` profile.
 pub fn measure_idle_edge_server(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
+    drop_from_page_cache(&options.lictor)?;
     let role = Role::Site(vec!["-profile=edge".to_owned()]);
     let mut subject = ProcessUnderTest::start_at(unique_address(), role, &[], options, kind, Mode::Durable)?;
     subject.wait_for_leadership()?;
