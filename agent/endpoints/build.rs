@@ -37,7 +37,8 @@ fn generate_asset_table(folder: &Path, out: &Path) -> io::Result<String> {
         writeln!(files, "    ({name:?}, include_bytes!({packed:?})),").expect("writing to a String cannot fail");
     }
     let mark = format!("{:016x}", all.finish());
-    // The page references its assets by relative paths under the fingerprint, so it can be served at any path.
+    // Prefix each asset path in the page with the assets' fingerprint. The paths stay relative, so the page can be
+    // served at any URL path.
     let mut page = fs::read_to_string(folder.join("index.html"))?;
     for name in &names {
         page = page.replace(&format!("=\"{name}\""), &format!("=\"{mark}/{name}\""));
@@ -45,7 +46,7 @@ fn generate_asset_table(folder: &Path, out: &Path) -> io::Result<String> {
     Ok(format!("const MARK: &str = {mark:?};\nconst INDEX: &str = {page:?};\nstatic FILES: &[File] = &[\n{files}];\n"))
 }
 
-/// Empties the lines that hold only a comment. The line numbers in a browser's errors stay correct.
+/// Replaces each comment-only line with an empty line, so that the line numbers in browser errors stay correct.
 ///
 /// This does not parse JavaScript, so no line of a template literal may start with `//` or `/*`.
 fn blank_comment_lines(script: &str) -> String {

@@ -9,7 +9,7 @@ pub struct CaList {
     /// The current CA, followed by the former CAs from newest to oldest.
     #[serde(rename = "CAs")]
     pub cas: Vec<CaView>,
-    /// The agents in the catalog whose key the servers have not recorded.
+    /// The agents that are in the catalog but have no key recorded on the servers.
     pub unrecorded_nodes: Vec<String>,
 }
 
@@ -35,6 +35,7 @@ pub struct CaView {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct RevocationView {
-    /// The CAs, if the node was a server and the CA was therefore replaced.
+    /// The list of CAs after the rotation. Set only if the revoked node was a server, because revoking a server
+    /// replaces the CA.
     pub rotation: Option<CaList>,
 }

@@ -1,8 +1,9 @@
 //! Lets many blocking queries wait on a few connections.
 //!
-//! A blocking query holds a connection, and an agent limits the connections per client address. Here, up to 64 queries
-//! share one `/v1/stream`. The stream only signals that an index has changed. The query then fetches its result with an
-//! ordinary request, so results and errors are the same as without a stream.
+//! A blocking query occupies a connection, and an agent limits the connections per client address. This module
+//! therefore lets up to 64 queries share one `/v1/stream` connection. The stream only signals that an index has
+//! changed. The affected query then fetches its result with an ordinary request, so results and errors are the same as
+//! without a stream.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -29,7 +30,8 @@ const CONCURRENT_FETCHES_MAX: usize = 8;
 /// The delay before a stream is reopened, so that several new queries can be added at once.
 const REOPEN_DELAY: Duration = Duration::from_millis(100);
 
-/// The delay after a stream fails. Its queries then send ordinary requests, which reveal the cause of the failure.
+/// The delay after a stream fails. After this delay, the stream's queries send ordinary requests, which reveal the
+/// cause of the failure.
 const DELAY_AFTER_STREAM_FAILURE: Duration = Duration::from_secs(1);
 
 /// The idle timeout, after which a stream without events counts as dead. The agent sends a keepalive every 25 seconds.
@@ -38,7 +40,7 @@ const STREAM_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The `/v1/stream` connections to one agent, which blocking queries share. See [`crate::Request::watch_over`].
 pub struct ChangeStreams {
     transport: HttpTransport,
-    /// Whether the agent was found not to support `/v1/stream`. Consul does not support it.
+    /// Set once a response shows that the agent does not support `/v1/stream`. Consul agents lack this endpoint.
     is_unsupported: AtomicBool,
     /// The queries of each stream. A stream ends when its last subscription is dropped.
     streams: Mutex<Vec<Weak<watch::Sender<StreamQueries>>>>,
@@ -167,7 +169,8 @@ impl ChangeStreams {
                 }
                 Ok(true) | Err(_) => sleep(DELAY_AFTER_STREAM_FAILURE).await,
             }
-            // Dropping the senders wakes the queries. Queries whose next request succeeds subscribe again.
+            // Remove the stream's queries. This drops their index senders, which wakes the waiting queries. Each query
+            // subscribes again if its next request succeeds.
             if let Some(tx) = tx.upgrade() {
                 tx.send_modify(|current| current.retain(|id, _| !members.contains_key(id)));
             }

@@ -97,8 +97,8 @@ pub enum Rejection {
     Other,
 }
 
-/// Known error messages and their causes. A message may follow a prefix such as `rpc error making call: `. The first
-/// match applies.
+/// Known error messages and their causes. In a response body, the message may be preceded by a prefix such as
+/// `rpc error making call: `. The first matching entry is used.
 const REJECTIONS_BY_MESSAGE: [(&str, Rejection); 7] = [
     ("Connect must be enabled", Rejection::MeshDisabled),
     ("SecretID is already in use", Rejection::SecretInUse),

@@ -15,11 +15,11 @@ pub struct EventView {
     pub time: String,
     /// What happened, such as `rollout-undone`. Later versions may add kinds.
     pub kind: String,
-    /// The kind as a phrase for people.
+    /// A human-readable description of `kind`.
     pub title: String,
-    /// `operator` for a request to the API, or `hub` for what the hub did or observed by itself.
+    /// `operator` if an API request caused the event, or `hub` if the hub itself caused or observed the event.
     pub actor: String,
-    /// The accessor ID of the operator's token. Empty for the hub, and without ACLs.
+    /// The accessor ID of the operator's token. Empty if the actor is the hub, or if ACLs are disabled.
     #[serde(rename = "AccessorID")]
     pub accessor: String,
     /// The revision that the event is about.

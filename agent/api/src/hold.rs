@@ -1,4 +1,4 @@
-//! The hold on delivery that follows a restore of a hub.
+//! The delivery hold: after a hub is restored from a backup, it temporarily stops delivering revisions to its sites.
 
 use agent_core::fleet::desired::RevisionId;
 pub use agent_core::fleet::rollout::ConfirmEffect;
@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::site::{Labels, SiteStatus};
 
-/// The response of `GET /v1/fleet/rollout/hold`, which is `null` without a hold.
+/// The response of `GET /v1/fleet/rollout/hold`. The endpoint returns `null` if there is no hold.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct HoldView {
@@ -14,7 +14,7 @@ pub struct HoldView {
     pub since: String,
     /// The backup's stable revision, which all sites get if an operator confirms it.
     pub stable: RevisionId,
-    /// The revision of the rollout that was active in the backup, and that the restore canceled.
+    /// The revision whose rollout was active in the backup. The restore canceled that rollout.
     pub canceled: Option<RevisionId>,
     /// The sites, sorted by name.
     pub sites: Vec<HeldSite>,
@@ -30,9 +30,10 @@ pub struct HeldSite {
     pub status: SiteStatus,
     /// The revision in the site's last report.
     pub applied_revision: Option<RevisionId>,
-    /// What confirming would do to the site: `changes`, `unchanged` or `unknown`.
+    /// How the site is affected if an operator confirms the backup's stable revision: `changes`, `unchanged` or
+    /// `unknown`.
     pub effect: ConfirmEffect,
-    /// The label changes that would give the site the labels that it had before the restore. An empty value removes a
-    /// label. The hub learns of them when the site reconnects.
+    /// The label changes that would give the site back the labels that it had before the hub was restored. An empty
+    /// value removes a label. The hub learns of these changes when the site reconnects.
     pub lost_label_changes: Labels,
 }

@@ -24,12 +24,13 @@
 //! - [`Client`] has typed methods for [`kv`], [`session`], [`catalog`], [`health`], [`agent`] and [`status`]. Use
 //!   [`Client::json`] for any other endpoint. Unknown response fields are ignored.
 //! - Each method returns a [`Request`]. Await it, or turn it into a [`BlockingQuery`].
-//! - A [`Transport`] sends it. [`HttpTransport`] uses a socket. The agent has an in-process transport, so templates,
-//!   watches and locks run the same code inside the agent and as commands.
+//! - A [`Transport`] sends the request. [`HttpTransport`] uses a socket. The agent has an in-process transport, so
+//!   templates, watches and locks use the same code whether they run inside the agent or as CLI commands.
 //! - Failures are an [`Error`]. Match on its variant or its [`Rejection`], never on its message.
 //!
-//! Writes are never retried. Only connecting and blocking queries have a timeout, because a restore may take minutes:
-//! use `tokio::time::timeout` for other requests. Dropping a future closes its connection.
+//! Writes are never retried. Timeouts apply only to connection attempts and to blocking queries, because a request such
+//! as a restore may take minutes. Use `tokio::time::timeout` to limit other requests. Dropping a future closes its
+//! connection.
 //!
 //! # Shared formats
 //!

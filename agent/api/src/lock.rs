@@ -1,7 +1,8 @@
 //! Distributed locks and semaphores, in the key layout that Consul's clients use.
 //!
-//! A lock is one key, held by a session. A semaphore is one key that lists the holders as JSON and is updated by
-//! check-and-set, plus one key per contender. A key that is used for anything else is never modified.
+//! A lock is one key, held by a session. A semaphore consists of one key per contender and one shared key. The shared
+//! key lists the holders as JSON and is updated by check-and-set. This module never modifies a key that is used for
+//! another purpose.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -84,9 +85,9 @@ impl Lock {
     /// Creates a session called `name` for a lock, or for a semaphore if `limit` is above 1.
     ///
     /// # Errors
-    /// [`LockError::Session`].
+    /// Returns [`LockError::Session`] if the session cannot be created.
     pub async fn open(client: &Client, prefix: &str, limit: usize, name: &str) -> Result<Lock, LockError> {
-        // A contender's key is deleted with its session.
+        // For a semaphore, the contender's key must be deleted when its session ends.
         let behavior = if limit > 1 { Behavior::Delete } else { Behavior::Release };
         let session = NewSession { name: name.to_owned(), ttl: Some(SESSION_TTL), behavior, ..NewSession::default() };
         let session = client.sessions().create(&session).await.map_err(LockError::Session)?;
@@ -113,7 +114,7 @@ impl Lock {
     /// Waits until the lock is acquired.
     ///
     /// # Errors
-    /// A request failed, or the existing keys conflict.
+    /// A request failed, or the existing key has another use, a different semaphore limit or an invalid value.
     pub async fn acquire(&self) -> Result<(), LockError> {
         if self.limit > 1 {
             self.kv_put_request(&self.contender_key(), Vec::new(), Condition::Acquire(&self.session)).await?;
@@ -146,15 +147,16 @@ impl Lock {
     /// # Errors
     /// A request failed. The session then expires by its TTL.
     pub async fn abandon(&self) -> Result<(), LockError> {
-        // For a semaphore, ending the session is enough: it deletes the contender key, and a holder without that key is
-        // ignored.
+        // For a semaphore, it is enough to end the session. That deletes this contender's key, and a listed holder is
+        // ignored once its contender key is gone.
         if self.limit == 1 { self.release().await } else { self.end_session().await }
     }
 
     /// Releases the lock and ends the session.
     ///
     /// # Errors
-    /// A request failed, in which case the lock is freed when the session expires; or the key now has another use.
+    /// A request failed, or the key is being used for another purpose. After a failed request, the lock is freed when
+    /// the session expires.
     pub async fn release(&self) -> Result<(), LockError> {
         let released = if self.limit == 1 { self.release_lock().await } else { self.leave_semaphore().await };
         released.and(self.end_session().await)
@@ -163,7 +165,7 @@ impl Lock {
     /// Deletes the lock's key if the lock has no holder. Returns whether the key is gone.
     ///
     /// # Errors
-    /// A request failed, or the key now has another use.
+    /// A request failed, or the key is being used for another purpose.
     pub async fn clean_up(&self) -> Result<bool, LockError> {
         let keys = self.list_prefix_request().await?;
         let Some(entry) = self.lock_entry(&keys)? else { return Ok(true) };
@@ -322,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn a_holder_without_a_session_is_ignored() {
+    fn a_semaphore_holder_is_ignored_if_it_has_no_session() {
         let value = br#"{"Limit":2,"Holders":{"dead":true,"ours":true}}"#.to_vec();
         let found = [
             KvEntry { value, ..kv_entry_with_flags("jobs/.lock", SEMAPHORE_FLAGS) },
@@ -334,7 +336,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_lock_is_lost_when_the_retries_are_exhausted() {
+    async fn a_lock_is_reported_as_lost_after_all_retries_fail() {
         let started = tokio::time::Instant::now();
         offline_lock(1).lost(3).await;
         assert_eq!(started.elapsed(), Duration::from_secs(3));

@@ -65,8 +65,8 @@ impl<T> Request<T> {
         self.with("stale", "")
     }
 
-    /// Lets any server respond, but repeats the read on the leader if that server lags by more than `limit`. Zero has
-    /// no effect.
+    /// Lets any server respond, but repeats the read on the leader if the responding server lags by more than `limit`.
+    /// A `limit` of zero has no effect.
     pub fn max_stale(self, limit: Duration) -> Self {
         Request { max_stale: limit, ..self }
     }
@@ -100,7 +100,8 @@ impl<T> Request<T> {
             let shared = Arc::clone(&shared);
             Box::pin(async move {
                 let (request, call, streams, subscription) = &*shared;
-                // Drop the subscription on failure, because one rejected query would end the stream for all queries.
+                // Take the subscription out of the mutex, so that the subscription is dropped if the request fails.
+                // Otherwise, one rejected query would end the shared stream for all queries.
                 let mut slot = subscription.lock().await;
                 let mut subscription = slot.take();
                 let started = tokio::time::Instant::now();
@@ -134,7 +135,8 @@ impl<T> Request<T> {
     }
 }
 
-/// Sends a call, first as a stale read if `max_stale` allows that. Boxed, so that all response types share this code.
+/// Sends a call. If `max_stale` permits, tries a stale read first. The future is boxed, so that all response types
+/// share this code.
 fn send_raw(client: &Client, call: Call, max_stale: Duration) -> BoxFuture<'_, Result<RawResponse, Error>> {
     Box::pin(async move {
         if !max_stale.is_zero() && call.method == "GET" {

@@ -49,17 +49,19 @@ pub struct DeliveryStatus {
     pub stable: RevisionId,
     /// The latest rollout.
     pub rollout: Option<RolloutDetails>,
-    /// The hold that follows a restore. While it lasts, no site gets a revision, whatever the other fields say.
+    /// The delivery hold after a restore of the hub. While the hold lasts, no site gets a revision, regardless of the
+    /// other fields.
     pub hold: Option<HoldSummary>,
 }
 
-/// The hold on delivery that follows a restore. [`crate::hold::HoldView`] adds the effect on each site.
+/// A summary of the delivery hold: after a restore, the hub temporarily stops delivering revisions. For the effect on
+/// each site, see [`crate::hold::HoldView`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct HoldSummary {
     /// When the hub was restored.
     pub since: String,
-    /// The revision of the rollout that was active in the backup, and that the restore canceled.
+    /// The revision whose rollout was active in the backup. The restore canceled that rollout.
     pub canceled: Option<RevisionId>,
 }
 
@@ -90,7 +92,8 @@ pub struct RolloutDetails {
     pub stages: Vec<StageDetails>,
     /// What a running rollout is waiting for: `sites`, `updates`, `wait` or `gate`.
     pub activity: Option<Activity>,
-    /// What the activity `sites` needs, such as `the maintenance window of shop-1`. The text may quote a site's report.
+    /// The reason for the wait if `activity` is `sites`, such as `the maintenance window of shop-1`. The text may quote
+    /// a site's report.
     pub waiting_for: Option<String>,
     /// When the wait time of the current stage ends.
     pub wait_until: Option<String>,
@@ -104,14 +107,15 @@ pub struct RolloutDetails {
     pub on_failure: String,
     /// The first 100 sites that failed.
     pub failed_sites: Vec<FailedSite>,
-    /// The first 100 sites that have failed with the revision since the rollout was completed. A site's first
-    /// failure wakes blocking queries.
+    /// The first 100 sites at which the revision failed after the rollout was completed. When a site first reports such
+    /// a failure, blocking queries wake up.
     pub late_failures: Vec<FailedSite>,
-    /// The number of those sites, including the ones that are not listed.
+    /// The total number of sites with a late failure, including those that `late_failures` omits.
     pub late_failure_count: usize,
-    /// The first 100 sites that keep the undone revision, because they cannot get the previous one.
+    /// The first 100 sites that still run the new revision after an undo, because they cannot get the previous
+    /// revision.
     pub undo_failures: Vec<FailedSite>,
-    /// The number of those sites, including the ones that are not listed.
+    /// The total number of sites at which the undo failed, including those that `undo_failures` omits.
     pub undo_failure_count: usize,
     /// The number of sites that run the new revision, and whose maintenance windows are closed. An undo does not wait
     /// for those windows.

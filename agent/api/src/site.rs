@@ -109,12 +109,13 @@ pub struct ReportDetails {
     pub converged: bool,
     /// The desired revision, if the site has rejected it.
     pub rejected: Option<RejectedRevision>,
-    /// Whether the site reverts by itself if a revision cuts its uplink. Sites of version 0.7 do not.
+    /// Whether the site automatically reverts a revision that breaks its connection to the hub. Sites of version 0.7 do
+    /// not.
     pub can_revert: bool,
-    /// The revision that the site has reverted by itself, until the site applies another change. While the site holds
-    /// that revision back, `rejected` names it too.
+    /// The revision that the site has reverted automatically. The field stays set until the site applies another
+    /// change. While the site refuses to apply the reverted revision again, `rejected` also names that revision.
     pub reverted: Option<RevertedRevision>,
-    /// The number of critical checks, without those in maintenance mode.
+    /// The number of critical checks, excluding checks in maintenance mode.
     pub checks_critical: u32,
     /// The number of services, including those that are not listed.
     pub service_count: u32,
@@ -123,7 +124,7 @@ pub struct ReportDetails {
     pub services: Vec<ServiceHealth>,
     /// The number of problems, including those that are not listed.
     pub problem_count: u32,
-    /// The first problems. `problem_count` is the total number.
+    /// The first entries of the list of problems. The list may be truncated; `problem_count` is the total number.
     pub problems: Vec<Problem>,
 }
 
@@ -159,7 +160,7 @@ pub struct FleetSummary {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct CauseView {
-    /// The value of `?cause=` that lists the sites, such as `service:till`.
+    /// The ID of the cause, such as `service:till`. Pass it as `?cause=` to list the affected sites.
     #[serde(rename = "ID")]
     pub id: String,
     /// The type of the failing part.
@@ -174,8 +175,8 @@ pub struct CauseView {
     pub sites: Vec<String>,
     /// When the first of the sites reported the failure.
     pub since: String,
-    /// The revision that was applied just before the failure began. If it differs between sites, this is the most
-    /// common one. `None` if the failure did not start right after a revision.
+    /// The revision that was applied just before the failure began. If that revision differs between sites, the field
+    /// holds the most common one. `None` if the failure did not start right after a revision was applied.
     pub since_revision: Option<RevisionId>,
     /// The check output or error message at one of the sites.
     pub detail: String,
@@ -235,7 +236,8 @@ pub struct InvitationView {
     pub approve: bool,
 }
 
-/// An entry of `GET /v1/operator/invitations`, with the fields that were added after version 0.7.
+/// An entry of `GET /v1/operator/invitations`. Extends `InvitationView` with the fields that were added after version
+/// 0.7.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 #[non_exhaustive]

@@ -41,8 +41,8 @@ pub struct TemplateState {
     /// not.
     #[serde(skip)]
     pub command_error: String,
-    /// Whether the current runner has finished an attempt to write the file and run the template's command. A failed
-    /// attempt also counts.
+    /// Whether the current template runner has finished an attempt to write the file and run the template's command. A
+    /// failed attempt also counts.
     #[serde(skip)]
     pub has_result: bool,
 }
@@ -57,15 +57,16 @@ impl TemplateState {
         }
     }
 
-    /// Returns the error that a site reports to its hub. Omits errors caused by an outage, which is never a revision's
-    /// fault. Such an error lasts until the next retry, so it could fail a rollout after the site has already
-    /// recovered.
+    /// Returns the template error that a site reports to its hub. Omits errors caused by an outage, because an outage
+    /// is never the fault of the revision being rolled out. Such an error also persists until the next retry, so
+    /// reporting it could fail a rollout after the outage is over.
     pub fn site_problem(&self) -> Option<&str> {
         let denial = self.data_error.as_ref().filter(|data| data.fault == DataFault::Denied);
         Some(self.error.as_str()).filter(|error| !error.is_empty()).or(denial.map(|data| data.message.as_str()))
     }
 
-    /// Whether [`TemplateState::error`] describes a complete attempt of the current runner.
+    /// Whether the current runner has finished an attempt, so that [`TemplateState::error`] describes the outcome of
+    /// that attempt.
     pub fn is_settled(&self) -> bool {
         self.has_result
     }
@@ -96,8 +97,8 @@ impl TemplateStates {
         });
     }
 
-    /// Marks all templates as not settled, before a runner with new settings starts. Clears the data errors, but keeps
-    /// rendering and command errors.
+    /// Marks every template as having no result yet. Called before a runner starts with new settings. Clears the data
+    /// errors, but keeps rendering and command errors.
     pub fn unsettle(&self) {
         self.states.send_modify(|states| {
             states.iter_mut().for_each(|state| (state.has_result, state.data_error) = (false, None))
@@ -117,8 +118,8 @@ impl TemplateStates {
         });
     }
 
-    /// Records the error that stopped a runner on each template that has no result yet. If all templates have already
-    /// succeeded, records the error on the first template.
+    /// Records why a runner stopped. Each template that has no result yet gets `reason` as its error. If all templates
+    /// have already succeeded, the first template gets the error.
     pub fn stopped(&self, reason: &str) {
         self.states.send_modify(|states| {
             let is_unexplained = states.iter().all(|state| state.has_result && state.error.is_empty());
@@ -130,7 +131,7 @@ impl TemplateStates {
         });
     }
 
-    /// Stops the runner from changing any more files. Its child process keeps running.
+    /// Stops the runner from changing any more files. The runner's child process keeps running.
     pub fn freeze(&self) {
         self.is_frozen.store(true, Ordering::SeqCst);
     }
@@ -161,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_site_reports_template_permission_errors_but_not_outages() {
+    fn a_template_data_error_is_a_site_problem_if_permission_was_denied_but_not_in_an_outage() {
         for (fault, expected) in
             [(DataFault::Denied, Some("cause")), (DataFault::Unavailable, None), (DataFault::Vault, None)]
         {

@@ -18,8 +18,8 @@ use super::progress::Progress;
 /// How much of an uploaded file is read at a time.
 const UPLOAD_CHUNK_BYTES: usize = 256 << 10;
 
-/// A flag that records whether the command's latest request failed to connect. The flag selects the hint that is
-/// printed after a failure. Clones share the flag.
+/// A flag that records whether the command's latest request failed to connect. If the command fails, the flag
+/// determines which hint is printed. Clones share the flag.
 #[derive(Clone, Default)]
 pub struct Reachability(Arc<AtomicBool>);
 
@@ -35,9 +35,9 @@ impl Reachability {
     }
 }
 
-struct RecordingTransport(HttpTransport, Reachability);
+struct ReachabilityTrackingTransport(HttpTransport, Reachability);
 
-impl Transport for RecordingTransport {
+impl Transport for ReachabilityTrackingTransport {
     fn send(&self, call: Call) -> BoxFuture<'_, Result<RawResponse, Error>> {
         Box::pin(async { self.1.record(self.0.send(call).await) })
     }
@@ -63,7 +63,7 @@ impl Client {
             .build()
             .map_err(|error| format!("could not start the HTTP client: {error}"))?;
         let http = runtime.block_on(HttpTransport::new(config))?;
-        let api = agent_api::Client::new(RecordingTransport(http.clone(), reachability.clone()));
+        let api = agent_api::Client::new(ReachabilityTrackingTransport(http.clone(), reachability.clone()));
         Ok(Client { api, http, reachability: reachability.clone(), runtime })
     }
 
@@ -72,7 +72,7 @@ impl Client {
         &self.api
     }
 
-    /// The agent as the data source of templates.
+    /// Returns a data source through which templates read from the agent.
     pub fn template_source(&self) -> Arc<RemoteSource> {
         Arc::new(RemoteSource { client: self.api.clone(), streams: ChangeStreams::new(self.http.clone()) })
     }
@@ -93,7 +93,7 @@ impl Client {
     /// Sends a request that must succeed.
     ///
     /// # Errors
-    /// As [`Client::send`], or a status other than 200.
+    /// Fails in the same cases as [`Client::send`], and also if the status is not 200.
     pub fn send_expecting_200(&self, call: Call) -> Result<RawResponse, String> {
         Ok(self.send(call)?.ok()?)
     }
@@ -101,7 +101,7 @@ impl Client {
     /// Sends a request and decodes the JSON response.
     ///
     /// # Errors
-    /// As [`Client::send_expecting_200`], or invalid JSON.
+    /// Fails in the same cases as [`Client::send_expecting_200`], and also if the body is not valid JSON.
     pub fn fetch_json(&self, call: Call) -> Result<Value, String> {
         Ok(self.send(call)?.json()?)
     }
@@ -109,7 +109,7 @@ impl Client {
     /// Writes the body of the response to `file`. Returns the index of the response.
     ///
     /// # Errors
-    /// As [`Client::send_expecting_200`], or a write error.
+    /// Fails in the same cases as [`Client::send_expecting_200`], and also if writing to `file` fails.
     pub fn download(&self, call: Call, mut file: &File, progress: &Progress) -> Result<u64, String> {
         let mut response = self.reachability.record(self.wait_for(self.http.stream(call)))?;
         progress.start("Downloading", response.remaining().unwrap_or(0));
@@ -123,7 +123,7 @@ impl Client {
     /// Sends `call` with `file` as its body. The file may be a pipe.
     ///
     /// # Errors
-    /// As [`Client::send_expecting_200`].
+    /// Fails in the same cases as [`Client::send_expecting_200`].
     pub fn upload(&self, call: Call, mut file: File, progress: Progress) -> Result<RawResponse, Error> {
         let length = file.metadata().ok().filter(std::fs::Metadata::is_file).map(|metadata| metadata.len());
         progress.start("Uploading", length.unwrap_or(0));
@@ -144,7 +144,7 @@ impl Client {
     /// Passes each chunk of the response to `each`, until the response ends or the connection closes.
     ///
     /// # Errors
-    /// As [`Client::send_expecting_200`].
+    /// Fails in the same cases as [`Client::send_expecting_200`].
     pub async fn stream_response_chunks(&self, call: Call, mut each: impl FnMut(&[u8])) -> Result<(), String> {
         let mut response = self.reachability.record(self.http.stream(call).await)?;
         while let Ok(Some(chunk)) = response.chunk().await {
@@ -161,7 +161,7 @@ impl Client {
     /// Subscribes to a read as server-sent events. See [`HttpTransport::events`].
     ///
     /// # Errors
-    /// As [`Client::send_expecting_200`].
+    /// Fails in the same cases as [`Client::send_expecting_200`], except that status 404 returns `None`.
     pub async fn open_event_stream(&self, call: Call) -> Result<Option<Events>, Error> {
         self.reachability.record(self.http.events(call).await)
     }

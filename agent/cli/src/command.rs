@@ -121,7 +121,7 @@ impl Invocation<'_> {
 
     /// Writes bytes to standard output without escaping. Use it for data such as a value that the user requested.
     pub fn print_raw(&mut self, bytes: &[u8]) {
-        // A closed pipe, as in `| head`, does not fail the command.
+        // Ignore write errors, so that a closed pipe, as in `| head`, does not fail the command.
         let _ = self.out.write_all(bytes);
     }
 

@@ -14,7 +14,7 @@ use super::client::Client;
 use super::command::{COMMAND_DEFAULTS, Command, Failure, Invocation};
 use super::options::RequestScope;
 use super::signals::Signals;
-use super::template::client_settings;
+use super::template::build_client_config;
 use super::version::version_text;
 
 /// The executable name when lictor runs as confd.
@@ -104,7 +104,7 @@ fn confd(invocation: &mut Invocation) -> Result<(), Failure> {
     for warning in &settings.warnings {
         invocation.eprint_line(warning);
     }
-    let client = client_settings(&consul_settings(&settings), invocation.variable).map_err(Failure::new)?;
+    let client = build_client_config(&consul_settings(&settings), invocation.variable).map_err(Failure::new)?;
     let client = Client::new(client, invocation.reachability).map_err(Failure::new)?;
     let options = LogOptions::console(Level::parse(&settings.log_level).unwrap_or(Level::Error), CONFD_EXECUTABLE_NAME);
     let log = CommandLog::open(&options).map_err(Failure::new)?;
@@ -119,7 +119,7 @@ fn confd(invocation: &mut Invocation) -> Result<(), Failure> {
     };
     client.wait_for(async {
         let mut signals = Signals::listen()?;
-        match signals.until_shutdown(run(&confd)).await {
+        match signals.run_until_shutdown(run(&confd)).await {
             Ok(true) | Err(_) => Ok(()),
             Ok(false) => Err(Failure { message: String::new(), code: 1 }),
         }

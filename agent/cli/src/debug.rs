@@ -1,7 +1,7 @@
 //! `debug`: records an agent's state in one archive for troubleshooting.
 //!
-//! The archive has the agent's settings, host details and members, and its log and metrics over a period. It contains
-//! no tokens or encryption keys.
+//! The archive contains the agent's settings, host details and member list, plus the log and metrics recorded over a
+//! period of time. It contains no tokens or encryption keys.
 
 use std::fs;
 use std::path::Path;
@@ -78,7 +78,7 @@ fn run(run: &mut Invocation) -> Result<(), Failure> {
     let began = SystemClock.wall_ms() / 1_000;
     let name = run.flags.last("output").map_or_else(|| format!("{}-debug-{began}", run.program), str::to_owned);
     let client = run.client()?;
-    let mut files = vec![("index.json".to_owned(), index_json(total, interval, &is_wanted))];
+    let mut files = vec![("index.json".to_owned(), encode_capture_index(total, interval, &is_wanted))];
     for (part, path) in CAPTURE_TARGETS.into_iter().take(3).filter(|(part, _)| is_wanted(part)) {
         files.push((format!("{part}.json"), fetch_body(&client, path)?));
     }
@@ -97,7 +97,7 @@ fn run(run: &mut Invocation) -> Result<(), Failure> {
     Ok(())
 }
 
-fn index_json(total: Duration, interval: Duration, is_wanted: &impl Fn(&str) -> bool) -> Vec<u8> {
+fn encode_capture_index(total: Duration, interval: Duration, is_wanted: &impl Fn(&str) -> bool) -> Vec<u8> {
     let parts: Vec<&str> = CAPTURE_TARGETS.iter().map(|(part, _)| *part).filter(|part| is_wanted(part)).collect();
     let text = |time: Duration| duration::format_ms(time.as_millis() as u64);
     let about = json!({"Version": 1, "AgentVersion": env!("CARGO_PKG_VERSION"), "Interval": text(interval),
@@ -148,9 +148,9 @@ async fn record_logs_and_metrics(
         }
         std::future::pending::<()>().await;
     };
-    // An interrupt only ends the recording early.
+    // Ignore the result: an interrupt ends the recording early, but is not an error.
     let _ = signals
-        .until_shutdown(async {
+        .run_until_shutdown(async {
             tokio::select! { () = measure => {}, () = follow => {} }
         })
         .await;

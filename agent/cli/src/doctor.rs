@@ -15,7 +15,7 @@ use super::options::client_config_from_flags;
 /// The exit code when the checks could not run.
 pub(crate) const EXIT_UNKNOWN: u8 = 3;
 
-/// The agent recovery token that `lictor init` writes, in its default place.
+/// The default path of the agent recovery token that `lictor init` writes.
 const AGENT_TOKEN_FILE: &str = "/etc/lictor.d/agent.token";
 
 /// The request timeout. It allows time for the agent's probes, and for a server to resolve the token.
@@ -97,7 +97,7 @@ fn print_report(run: &mut Invocation) -> Result<Report, Failure> {
 }
 
 /// Returns a client with the host's agent recovery token, unless the user has chosen a token or an agent.
-fn client_with_host_token(run: &Invocation) -> Option<Client> {
+fn client_with_recovery_token(run: &Invocation) -> Option<Client> {
     let config = client_config_from_flags(&run.flags, run.variable).ok()?;
     if !config.token.is_empty() || config.address != Address::default() {
         return None;
@@ -113,7 +113,7 @@ fn fetch_report(run: &Invocation) -> Result<Report, Failure> {
     };
     let mut response = fetch(run.client()?);
     if matches!(&response, Ok(Err(error)) if error.status() == Some(403))
-        && let Some(client) = client_with_host_token(run)
+        && let Some(client) = client_with_recovery_token(run)
     {
         response = fetch(client);
     }
@@ -148,8 +148,8 @@ pub(crate) fn format_report(Report { node, problems, skipped }: &Report) -> Stri
         1 => format!("Found 1 problem on {node}."),
         count => format!("Found {count} problems on {node}."),
     });
-    // Remove control characters, because messages quote member names and plugin errors that could otherwise control the
-    // terminal.
+    // Remove control characters, which could manipulate the terminal. They can occur in the member names and plugin
+    // errors that the messages quote.
     lines.iter().map(|line| line.replace(char::is_control, " ")).collect::<Vec<_>>().join("\n")
 }
 
@@ -158,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_help_names_every_check() {
+    fn the_help_text_mentions_every_check() {
         for name in check_names() {
             assert!(COMMANDS[0].about.contains(name), "{name}");
         }

@@ -97,7 +97,7 @@ fn invite(run: &mut Invocation) -> Result<(), Failure> {
         approve: run.flags.bool("approve"),
     };
     let mut body = serde_json::json!(body);
-    // Version 0.7 rejects the field.
+    // Send `Clients` only if it is nonzero, because version 0.7 rejects the field.
     if run.flags.uint("clients") > 0 {
         body["Clients"] = u32::try_from(run.flags.uint("clients")).unwrap_or(u32::MAX).into();
     }

@@ -1,14 +1,15 @@
 //! The commands that need only the HTTP API. This crate builds without Raft and the plugin runtime.
 //!
-//! A command is a [`command::Command`]: one row with its name, help, flags and function. Flag parsing, `-h`, man pages,
-//! shell completions and the reference are all derived from these rows. The `lictor` binary adds its own rows to
-//! [`commands`] and dispatches.
+//! Each command is a [`command::Command`]: a row of the command table with the command's name, help, flags and
+//! function. Flag parsing, `-h`, man pages, shell completions and the reference are all derived from these rows. The
+//! `lictor` binary adds its own rows to those from [`commands`], and runs the command that the user selects.
 //!
-//! Scripts parse the output and exit codes, so these match Consul's for the commands that Consul has; `tests/cases/cli`
-//! compares them. A command prints through its [`command::Invocation`], which lets tests run it in process.
+//! A command that also exists in Consul has the same output and exit codes as in Consul, because scripts parse them.
+//! The cases in `tests/cases/cli` check this. A command prints through its [`command::Invocation`], so tests can run
+//! the command in process.
 //!
-//! To add a command, put its row in the `COMMANDS` of its module, list a new module in `MODULE_COMMANDS`, and run
-//! `lictor docs reference docs/reference`.
+//! To add a command, put its row in the `COMMANDS` constant of its module. If the module is new, list it in
+//! `MODULE_COMMANDS`. Then run `lictor docs reference docs/reference`.
 
 mod acl;
 mod catalog;

@@ -116,11 +116,11 @@ fn missing_arguments_error() -> Failure {
     Failure::new("Key prefix and child command must be specified")
 }
 
-/// Acquires the lock, runs the child, and releases the lock. Returns whether the child failed. Termination by this
-/// command does not count as a failure.
+/// Acquires the lock, runs the child, and releases the lock. Returns whether the child failed. A child that this
+/// command terminated does not count as failed.
 async fn run_child_under_lock(run: &mut Invocation<'_>, client: &Client, wish: &LockOptions) -> Result<bool, Failure> {
     let mut signals = Signals::listen()?;
-    let opened = signals.until_shutdown(Lock::open(client.api(), &wish.prefix, wish.limit, &wish.name)).await;
+    let opened = signals.run_until_shutdown(Lock::open(client.api(), &wish.prefix, wish.limit, &wish.name)).await;
     let keys = opened.map_err(|_| acquisition_aborted_error())?.map_err(acquisition_failed_error)?;
     match wish.limit {
         1 => print_verbose(run, wish, &format!("Setting up lock at path: {}", keys.key())),
@@ -128,7 +128,7 @@ async fn run_child_under_lock(run: &mut Invocation<'_>, client: &Client, wish: &
     }
     print_verbose(run, wish, "Attempting lock acquisition");
     if let Err(failure) = acquire(&keys, &mut signals, wish.timeout).await {
-        // If abandoning the lock fails, the session expires by its TTL.
+        // Ignore a failure to abandon the lock, because the session then expires after its TTL.
         let _ = keys.abandon().await;
         return Err(failure);
     }
@@ -180,7 +180,8 @@ async fn run_child(run: &mut Invocation<'_>, keys: &Lock, signals: &mut Signals,
     command.env("CONSUL_LOCK_HELD", "true").kill_on_drop(true);
     command.stdin(if wish.pass_stdin { Stdio::inherit() } else { Stdio::null() });
     process_tree::configure_process_group(&mut command);
-    // Without a shell, the guard cannot start. The child then runs unguarded, and survives if `lock` is killed.
+    // The guard process kills the child if `lock` is killed. On a host without a shell, the guard cannot start. The
+    // child then runs unguarded, and survives if `lock` is killed.
     let mut guard = Guard::start(&mut command).ok();
     let mut child = match command.spawn() {
         Ok(child) => child,

@@ -109,8 +109,8 @@ fn member_row(member: &Value) -> Vec<String> {
     ]
 }
 
-/// Returns a table row with the member's lictor version. The default table omits that version to match Consul's
-/// columns; its `Build` column shows the API version.
+/// Returns a table row that includes the member's lictor version. The default table omits the lictor version, so that
+/// its columns match Consul's. The default table's `Build` column shows the API version instead.
 fn version_row(member: &Value) -> Vec<String> {
     let version = Some(member_tag(member, "lictor")).filter(|version| !version.is_empty());
     vec![
@@ -125,7 +125,7 @@ fn detailed_row(member: &Value) -> Vec<String> {
     let mut tags = member.get("Tags").and_then(Value::as_object).cloned().unwrap_or_default();
     tags.insert("segment".to_owned(), Value::String(member_segment(member)));
     let tags = Value::Object(tags);
-    // JSON objects have no guaranteed order.
+    // Sort the tags, because the fields of a JSON object have no guaranteed order.
     let mut pairs: Vec<String> = tags
         .as_object()
         .into_iter()

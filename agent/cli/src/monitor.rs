@@ -57,7 +57,7 @@ async fn print_log(run: &mut Invocation<'_>, client: &Client, call: Call) -> Res
             .write_all(crate::terminal::escape_text(&String::from_utf8_lossy(&lines)).as_bytes())
             .and_then(|()| out.flush());
     });
-    match signals.until_shutdown(printing).await {
+    match signals.run_until_shutdown(printing).await {
         Err(_) => Ok(()),
         Ok(Err(error)) => Err(Failure::new(format!("Error starting monitor: {error}"))),
         Ok(Ok(())) => {

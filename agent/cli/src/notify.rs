@@ -11,7 +11,8 @@ use crate::command::{COMMAND_DEFAULTS, Command, Failure, GROUP_DEFAULTS, Invocat
 use crate::options::RequestScope;
 use crate::{table, terminal};
 
-const NO_NOTIFIERS: &str = "No notifiers are configured. Add a notify block to the configuration of every server.";
+const NO_NOTIFIERS_MESSAGE: &str =
+    "No notifiers are configured. Add a notify block to the configuration of every server.";
 
 /// The rows of the command table.
 pub const COMMANDS: &[Command] = &[
@@ -71,7 +72,7 @@ fn status(run: &mut Invocation) -> Result<(), Failure> {
         request_json(run, Call::get("/v1/notify/status"), "reading the notifier status")?;
     let output = match is_json {
         true => serde_json::to_string_pretty(&statuses).map_err(Failure::new)?,
-        false if statuses.is_empty() => NO_NOTIFIERS.to_owned(),
+        false if statuses.is_empty() => NO_NOTIFIERS_MESSAGE.to_owned(),
         false => format_notifier_statuses(&statuses),
     };
     run.print_line(&output);
@@ -111,7 +112,7 @@ fn test(run: &mut Invocation) -> Result<(), Failure> {
     };
     let results: Vec<TestResult> = request_json(run, call, "sending the test message")?;
     if results.is_empty() {
-        return Err(Failure::new(NO_NOTIFIERS));
+        return Err(Failure::new(NO_NOTIFIERS_MESSAGE));
     }
     for TestResult { name, server, error } in &results {
         run.print_line(&terminal::escape_list_item(&match error {

@@ -1,6 +1,6 @@
 //! The flags and environment variables that all HTTP commands share.
 //!
-//! Converts them to client settings. Reads token files and sends nothing.
+//! This module converts the flags and variables to client settings. It reads token files, but sends no requests.
 
 use agent_api::Config;
 use agent_compat::goflag::{FlagSpec, ParsedFlags};
@@ -70,7 +70,7 @@ impl RequestScope {
 }
 
 /// The flags that override environment variables.
-const VARIABLE_OVERRIDE_FLAGS: [(&str, &str); 10] = [
+const ENV_VARIABLES_BY_FLAG: [(&str, &str); 10] = [
     ("http-addr", "CONSUL_HTTP_ADDR"),
     ("token", "CONSUL_HTTP_TOKEN"),
     ("token-file", "CONSUL_HTTP_TOKEN_FILE"),
@@ -86,13 +86,13 @@ const VARIABLE_OVERRIDE_FLAGS: [(&str, &str); 10] = [
 /// The client configuration from flags and the environment.
 ///
 /// # Errors
-/// As [`Config::from_env`].
+/// Fails in the same cases as [`Config::from_env`].
 pub(crate) fn client_config_from_flags(
     flags: &ParsedFlags,
     variable: &dyn Fn(&str) -> Option<String>,
 ) -> Result<Config, String> {
     let config = Config::from_variables(&|name| {
-        let flag = VARIABLE_OVERRIDE_FLAGS
+        let flag = ENV_VARIABLES_BY_FLAG
             .iter()
             .find(|(_, overridden)| *overridden == name)
             .and_then(|(flag, _)| flags.last(flag));

@@ -1,8 +1,9 @@
 //! A child process and all its descendants. Signals go to all of them, and a lock is released only after all have
 //! exited.
 //!
-//! The child normally leads its own process group or joins that of its guard. In the foreground of a terminal it stays
-//! in our group, so that it can read input and follows job control; its descendants are then found through `/proc`.
+//! The child normally leads its own process group or joins its guard's group. If this process runs in the foreground of
+//! a terminal, the child stays in this process's group, so that the child can read input and is subject to job control.
+//! The child's descendants are then found through `/proc`.
 
 use std::fs;
 
@@ -25,7 +26,8 @@ pub fn is_terminal_foreground_process() -> bool {
 pub enum ProcessTree {
     /// A process group, identified by its leader: the child or its guard.
     Group(Pid),
-    /// The child and the descendants found so far. A descendant is missed if its parent exits before the search.
+    /// The child and the descendants found so far. A search of `/proc` misses a descendant whose parent has already
+    /// exited.
     Descendants(Vec<Pid>),
 }
 
@@ -67,8 +69,8 @@ impl ProcessTree {
         }
     }
 
-    /// Returns the child's PID if it is in this process's group.
-    pub fn child_pid_if_in_own_group(&self) -> Option<i32> {
+    /// Returns the child's PID if the child is in the same process group as this process.
+    pub fn child_pid_if_sharing_our_group(&self) -> Option<i32> {
         match self {
             ProcessTree::Group(_) => None,
             ProcessTree::Descendants(found) => found.first().map(|program| program.as_raw_nonzero().get()),
@@ -103,14 +105,15 @@ struct ProcessStat {
     is_zombie: bool,
     parent: i32,
     group: i32,
-    /// The foreground process group of its terminal; -1 without a terminal.
+    /// The foreground process group of the process's terminal; -1 if the process has no terminal.
     group_in_foreground: i32,
 }
 
 impl ProcessStat {
     fn read(pid: &str) -> Option<ProcessStat> {
         let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-        // The command name may contain any character, including parentheses.
+        // Split at the last closing parenthesis, because the command name before it may contain any character,
+        // including parentheses.
         let fields: Vec<&str> = stat.rsplit_once(") ")?.1.split(' ').take(6).collect();
         let [state, parent, group, _session, _terminal, group_in_foreground] = fields[..] else { return None };
         Some(ProcessStat {

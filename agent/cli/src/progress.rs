@@ -88,7 +88,7 @@ impl Drop for ProgressLine {
     fn drop(&mut self) {
         if let Some((stop, thread)) = self.0.take() {
             drop(stop);
-            // A panic in the drawing thread has already been reported.
+            // Ignore the result, because a panic in the drawing thread has already been reported.
             let _ = thread.join();
         }
     }

@@ -42,11 +42,11 @@ fn revoke(run: &mut Invocation) -> Result<(), Failure> {
                 "Revoked {node}. The node still has the gossip key and its configured ACL tokens."
             ));
         }
-        // A server of version 0.7 responds with `true`.
+        // Decoding fails for a server of version 0.7, which responds with `true`.
         Err(_) => run.print_line(&format!("Certificate renewal is blocked for {node}")),
     }
-    // If the node was not in the catalog, only warn and keep the revocation. The name may still be correct, because a
-    // node that was lost long ago has been removed from the catalog.
+    // If the node was not in the catalog, print a warning but keep the revocation. The node name may still be correct,
+    // because the catalog drops a node that has been unreachable for a long time.
     if known.is_ok_and(|known| known.is_null()) {
         run.eprint_line(&format!(
             "No node named {node:?} is registered. Run `lictor catalog nodes` to list the nodes."

@@ -1,6 +1,7 @@
 //! Signal handling for long-running commands: two signals request shutdown, and a few are ignored.
 //!
-//! Also forwards signals to a child process. All other signals keep their default action.
+//! This module also forwards signals to a child process. Signals that are neither handled nor ignored keep their
+//! default action.
 
 use rustix::process::Signal;
 use tokio::process::Child;
@@ -9,7 +10,8 @@ use tokio::signal::unix::{self, SignalKind};
 use super::command::Failure;
 use super::process_tree::ProcessTree;
 
-/// The signals that Consul ignores because Go's runtime does. By default, they would terminate the process.
+/// The signals to ignore, which would otherwise terminate the process. Consul ignores them too, because Go's runtime
+/// does.
 const IGNORED_SIGNALS: [SignalKind; 4] =
     [SignalKind::alarm(), SignalKind::io(), SignalKind::user_defined1(), SignalKind::user_defined2()];
 
@@ -29,7 +31,7 @@ impl Signals {
             unix::signal(kind).map_err(|error| Failure::new(format!("could not install signal handlers: {error}")))
         };
         for kind in IGNORED_SIGNALS {
-            // The handler stays installed after its stream is dropped.
+            // Install a handler and drop its stream. The handler stays installed, so the signal is ignored.
             drop(caught(kind)?);
         }
         Ok(Signals { interrupt: caught(SignalKind::interrupt())?, terminate: caught(SignalKind::terminate())? })
@@ -47,8 +49,8 @@ impl Signals {
     /// Runs a future until it completes or a shutdown signal arrives.
     ///
     /// # Errors
-    /// The signal, if it arrived first. The future is dropped.
-    pub(crate) async fn until_shutdown<T>(&mut self, future: impl Future<Output = T>) -> Result<T, Signal> {
+    /// Returns the signal as the error if a signal arrives before the future completes. The future is then dropped.
+    pub(crate) async fn run_until_shutdown<T>(&mut self, future: impl Future<Output = T>) -> Result<T, Signal> {
         tokio::select! {
             biased;
             signal = self.next() => Err(signal),

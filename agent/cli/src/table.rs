@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn aligns_columns_without_padding_the_last() {
+    fn columns_are_aligned_and_the_last_column_is_not_padded() {
         let rows = [vec!["Node".into(), "ID".into(), "DC".into()], vec!["alpha".into(), "4".into(), "dc1".into()]];
         assert_eq!(format_columns(&rows), "Node   ID  DC\nalpha  4   dc1");
     }

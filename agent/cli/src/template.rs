@@ -94,13 +94,14 @@ impl ConfigSources {
     }
 }
 
-/// Checks the configuration and the templates before a reload stops the current session.
+/// Validates the configuration and the templates. A reload calls this function before it stops the running template
+/// runner.
 async fn validate_config_before_reload(run: &Invocation<'_>, sources: &Arc<ConfigSources>) -> Result<(), String> {
     let sources = Arc::clone(sources);
     let loaded =
         spawn_blocking(move || sources.load().and_then(|settings| check_templates(&settings).map(|()| settings)));
     let settings = loaded.await.map_err(|error| error.to_string())??;
-    client_settings(&settings.consul, run.variable).map(drop)
+    build_client_config(&settings.consul, run.variable).map(drop)
 }
 
 /// The action to take after a session, which is one run of the template runner.
@@ -131,8 +132,8 @@ impl SignalRequests {
         if is_kill { Control::Stop } else { Control::Signal(signal) }
     }
 
-    /// Whether to reload the configuration and start a new session. A stop signal cancels the reload, even if it
-    /// arrived before the reload signal.
+    /// Whether to reload the configuration and start a new session. A stop signal cancels the reload, even if the stop
+    /// signal arrived before the reload signal.
     fn should_reload(&self) -> bool {
         self.reload.load(Ordering::SeqCst) && !self.stop.load(Ordering::SeqCst)
     }
@@ -144,7 +145,7 @@ fn run_template_session(
     sources: &Arc<ConfigSources>,
 ) -> Result<ActionAfterRun, Failure> {
     let failed = |reason: String| Failure { message: reason, code: EXIT_RUNNER_FAILED };
-    let client = client_settings(&settings.consul, run.variable).map_err(failed)?;
+    let client = build_client_config(&settings.consul, run.variable).map_err(failed)?;
     let variables = agent_environment_variables(&client);
     let client = Client::new(client, run.reachability).map_err(failed)?;
     let log = CommandLog::open(&settings.log).map_err(|error| failed(format!("could not open the log: {error}")))?;
@@ -206,7 +207,7 @@ async fn run_with_signals(
         ended = runner.run(&mut ordered) => ended,
         ended = dispatch => ended,
     };
-    // A stop signal that has just arrived must still cancel a reload.
+    // Process the signals that have just arrived, because a late stop signal must still cancel a reload.
     tokio::task::yield_now().await;
     while let Ok(signal) = received.try_recv() {
         if Some(signal) != settings.reload_signal {
@@ -221,7 +222,8 @@ async fn run_with_signals(
 const HANDLED_SIGNALS: [Signal; 7] =
     [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM, Signal::USR1, Signal::USR2, Signal::WINCH];
 
-/// The signals that are also forwarded in exec mode. `SIGCHLD`, `SIGPIPE` and faults concern only this process.
+/// The additional signals that are forwarded to the child process in exec mode. `SIGCHLD`, `SIGPIPE` and fault signals
+/// are omitted, because they concern only this process.
 const FORWARDED_SIGNALS: [Signal; 9] = [
     Signal::ABORT,
     Signal::ALARM,
@@ -245,8 +247,12 @@ fn signals_to_handle(settings: &Settings) -> Vec<Signal> {
 }
 
 /// Builds the client configuration from the environment, overridden by the `consul` settings.
-pub fn client_settings(consul: &ConsulSettings, variable: &dyn Fn(&str) -> Option<String>) -> Result<Config, String> {
-    // consul-template has its own token variables.
+pub fn build_client_config(
+    consul: &ConsulSettings,
+    variable: &dyn Fn(&str) -> Option<String>,
+) -> Result<Config, String> {
+    // consul-template has its own environment variables for the token. They take precedence over the `CONSUL_HTTP_*`
+    // equivalents.
     let variable = |name: &str| match name {
         "CONSUL_HTTP_TOKEN" => variable("CONSUL_TOKEN").or_else(|| variable(name)),
         "CONSUL_HTTP_TOKEN_FILE" => variable("CONSUL_TOKEN_FILE").or_else(|| variable(name)),
@@ -314,7 +320,7 @@ impl PidFile {
 impl Drop for PidFile {
     fn drop(&mut self) {
         if let Some(path) = &self.0 {
-            // The file may already have been removed.
+            // Ignore an error, because the file may already have been removed.
             let _ = std::fs::remove_file(path);
         }
     }

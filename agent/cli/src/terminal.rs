@@ -5,8 +5,9 @@ fn is_control_or_bidi_character(character: char) -> bool {
     character.is_control() || matches!(character, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
-/// Escapes unsafe characters. A character is left unchanged if `is_kept` returns true for the text that starts at it.
-/// The escapes use JSON's syntax, so a JSON document keeps its meaning.
+/// Escapes control characters and bidirectional formatting characters. For each such character, `is_kept` receives the
+/// text from that character onward, and returns true to leave the character unchanged. The escapes use JSON's syntax,
+/// so a JSON document keeps its meaning.
 fn escape(text: &str, is_kept: impl Fn(&str) -> bool) -> String {
     let mut escaped = String::with_capacity(text.len());
     for (at, character) in text.char_indices() {

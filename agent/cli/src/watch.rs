@@ -123,14 +123,14 @@ async fn run_watch(
     script: &Script,
     signals: &mut Signals,
 ) -> Result<(), Failure> {
-    let Ok(greeted) = signals.until_shutdown(check_agent_reachable(client)).await else { return Ok(()) };
+    let Ok(greeted) = signals.run_until_shutdown(check_agent_reachable(client)).await else { return Ok(()) };
     greeted?;
     let kind = run.flags.last("type").unwrap_or_default().to_owned();
     let mut progress = WatchState::default();
     // Without a handler, the result is printed only once, so no stream is needed.
     let mut source = ResultSource::new(client, plan, !script.args.is_empty() && plan.supports_streaming());
     loop {
-        let Ok(answer) = signals.until_shutdown(source.next(progress.index())).await else { return Ok(()) };
+        let Ok(answer) = signals.run_until_shutdown(source.next(progress.index())).await else { return Ok(()) };
         if std::mem::take(&mut source.is_unable) {
             run.eprint_line("This server does not support streaming; using blocking queries instead.");
         }
@@ -148,7 +148,7 @@ async fn run_watch(
             Err(error) => {
                 let retry = progress.failed();
                 run.eprint_line(error_log_line(&kind, error, retry).trim_end());
-                if signals.until_shutdown(tokio::time::sleep(retry)).await.is_err() {
+                if signals.run_until_shutdown(tokio::time::sleep(retry)).await.is_err() {
                     return Ok(());
                 }
             }
@@ -202,7 +202,8 @@ impl<'a> ResultSource<'a> {
         Ok((index, self.plan.handler_input(seen, answer)))
     }
 
-    /// Applies changes and returns all entries of the prefix. Returns null if there are none, as for a missing key.
+    /// Applies the changes, and returns all entries under the watched prefix. Returns null if there are no entries, as
+    /// a watch of a missing key does.
     fn apply_key_changes(&mut self, mut changes: Value) -> Value {
         if changes["Reset"] == true {
             self.entries.clear();
@@ -240,7 +241,7 @@ async fn run_handler(script: &Script, index: u64, news: &Value, signals: &mut Si
     process_tree::configure_process_group(&mut command);
     let mut child =
         script.start(command, Some(index)).map_err(|error| Failure::new(format!("Error starting handler: {error}")))?;
-    let status = match signals.until_shutdown(feed(&mut child, input.as_bytes())).await {
+    let status = match signals.run_until_shutdown(feed(&mut child, input.as_bytes())).await {
         Ok(status) => status,
         Err(signal) => {
             forward(&child, signal);

@@ -12,13 +12,14 @@ pub trait Catalog: Send + Sync {
     /// Writes `command` and waits until it is applied.
     fn write<'a>(&'a self, command: Command, token: &'a str) -> BoxFuture<'a, SyncResult>;
 
-    /// The tokens to try for `command`, in order. `given` is the token of its service or check, or empty.
+    /// The tokens to try for `command`, in order. `given` is the token of the command's service or check, and is empty
+    /// if there is none.
     fn tokens(&self, _command: &Command, given: &str) -> Vec<String> {
         vec![given.to_owned()]
     }
 
     /// Reads the records of node `name` and their index. The result is as current as the leader's state. Blocks until
-    /// the records' index exceeds `past`. Does not block if the servers' state is still behind the index `past`.
+    /// the records' index exceeds `past`. Returns at once if `past` is ahead of the servers' current index.
     fn read<'a>(&'a self, name: &'a str, past: Index) -> BoxFuture<'a, Result<(Index, CatalogNodeRecords), ReadError>>;
 
     /// The number of known cluster members.
@@ -28,9 +29,10 @@ pub trait Catalog: Send + Sync {
     /// need this.
     fn introduce(&self) {}
 
-    /// Waits for a server that may have missed this agent's writes. Resolves immediately if such a server is already
-    /// available. `seen` holds state between calls, and starts at zero.
-    fn servers_changed<'a>(&'a self, seen: &'a mut u64) -> BoxFuture<'a, ()>;
+    /// Waits for a server that may have missed this agent's writes. A client agent waits for a newly added server, and
+    /// a server waits for the leader of a new term. Resolves immediately if such a server has appeared since the
+    /// previous call. `seen` holds state between calls, and starts at zero.
+    fn wait_for_new_server<'a>(&'a self, seen: &'a mut u64) -> BoxFuture<'a, ()>;
 }
 
 /// Converts the outcome of a write to a result for anti-entropy. ACL denials must be handled before this call.

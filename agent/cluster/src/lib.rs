@@ -22,18 +22,19 @@
 //! request. Responses are cached, within a bound, for stale reads while no server is reachable. A request that may have
 //! been executed is retried only if it is a read.
 //!
-//! RPC uses its own frames instead of HTTP/2, so that many messages share one write. That reduced the CPU time of a
-//! read through a client agent from 61 µs to 20 µs. Certificates are checked at a connection's first request and not in
-//! the handshake, because an invited agent has none yet.
+//! RPC uses its own frames instead of HTTP/2, so that many messages share one write. This framing reduces the CPU time
+//! of a read through a client agent from 61 µs to 20 µs. Certificates are checked at a connection's first request and
+//! not in the handshake, because an agent that redeems an invitation has no certificate yet.
 //!
 //! # Servers
 //!
-//! Gossip tags announce each server and its cluster. Without a cluster, `bootstrap_expect` servers form one. Otherwise
-//! the leader adds a new server as a non-voter, and promotes it once it has been healthy for the stabilization time and
-//! has the whole log. A server that is absent from both gossip and Raft for 2 minutes counts as failed.
+//! Gossip tags announce each server and its cluster. If no cluster exists yet, `bootstrap_expect` servers form one.
+//! Otherwise the leader adds a new server as a non-voter. The leader promotes that server once it has the whole log and
+//! has been healthy for the stabilization time. A server that is absent from both gossip and Raft for 2 minutes counts
+//! as failed.
 //!
-//! No command enters the log unless every server can read it. Each command names its feature level, gossip tags report
-//! what each agent supports, and the datacenter's level is replicated and never decreases.
+//! No command enters the log unless every server can read it. Each command declares the feature level that it needs,
+//! and gossip tags report the level that each agent supports. The datacenter's level is replicated and never decreases.
 
 pub mod acl;
 pub mod ca;

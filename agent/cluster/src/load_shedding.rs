@@ -1,7 +1,8 @@
 //! Load shedding under `limits.memory`: rejects requests, ends blocking queries early and limits buffered bodies.
 //!
-//! The memory monitor sets the level, as defined by [`agent_core::pressure`]. Without a limit there is no overhead. The
-//! connections of rejected requests are closed, because they hold most of the reclaimable memory.
+//! The memory monitor sets the load shedding level, as defined by [`agent_core::pressure`]. Without a memory limit
+//! there is no overhead. Rejecting a request also closes its connection, because connections hold most of the
+//! reclaimable memory.
 
 pub mod rate;
 mod tunnels;
@@ -25,11 +26,11 @@ const AGENT_STATUS_PATH_PREFIXES: [&str; 2] = ["/v1/agent/", "/v1/status/"];
 /// Paths that free memory by removing records. `DELETE` requests are treated the same way.
 const MEMORY_FREEING_PATHS: [&str; 2] = ["/v1/catalog/deregister", "/v1/session/destroy/"];
 
-/// Incomplete request bodies may use 25% of the memory limit. This is the divisor for that share.
+/// The memory limit divided by this number (25% of the limit) is the budget for incomplete request bodies.
 const BODY_BUDGET_DIVISOR: u64 = 4;
 
-/// Memory is measured immediately once the bytes received reach 6.25% of the memory limit. This is the divisor for that
-/// threshold.
+/// The memory limit divided by this number (6.25% of the limit) is a threshold for received bytes. Once that many bytes
+/// have arrived, memory is measured immediately.
 const MEMORY_CHECK_THRESHOLD_DIVISOR: u64 = 16;
 
 /// The timeout for receiving a request body. The body occupies part of the shared budget while it arrives.
@@ -95,7 +96,7 @@ impl LoadShedding {
     }
 
     /// Resolves when enough bytes have arrived to justify measuring memory immediately.
-    pub async fn input_threshold_reached(&self) {
+    pub async fn wait_for_memory_check_threshold(&self) {
         let Some(limited) = &self.limited else { return std::future::pending().await };
         limited.too_much_unseen.notified().await;
         limited.unseen_bytes.store(0, Ordering::Relaxed);
@@ -208,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn blocking_queries_are_rejected_first_and_then_nonessential_requests() {
+    fn blocking_queries_are_shed_earlier_than_nonessential_requests() {
         let shedding = LoadShedding::with_limit(1000);
         let requests = [
             (Method::GET, "/v1/kv/a?index=7"),
@@ -255,7 +256,7 @@ mod tests {
         let asks = async || {
             tokio::select! {
                 biased;
-                () = shedding.input_threshold_reached() => true,
+                () = shedding.wait_for_memory_check_threshold() => true,
                 () = std::future::ready(()) => false,
             }
         };

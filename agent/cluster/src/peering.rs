@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use agent_core::digest::Digest;
 use agent_core::peering::{
-    Admission, AdmissionError, PEERING_DISABLED, Peer, PeerHandshake, PeerInfo, Token, put_peering_op,
+    Admission, AdmissionError, PEERING_DISABLED_MESSAGE, Peer, PeerHandshake, PeerInfo, Token, put_peering_op,
 };
 use agent_core::state::State;
 use agent_core::state::document::Content;
@@ -32,7 +32,7 @@ type Meta = Option<BTreeMap<String, String>>;
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PeeringError {
     /// `peering.enabled` is false.
-    #[error("{}", PEERING_DISABLED)]
+    #[error("{}", PEERING_DISABLED_MESSAGE)]
     Disabled,
     /// The token has no usable CA certificate.
     #[error("the CA certificate in the peering token is invalid: {0}")]
@@ -105,12 +105,12 @@ pub async fn establish(
         ..content.known
     };
     server.update_documents(vec![put_peering_op(name, &content, index)]).await?;
-    wan.until_peer_connected(name, CONNECT_TIMEOUT).await;
+    wan.wait_for_peer_connection(name, CONNECT_TIMEOUT).await;
     Ok(())
 }
 
-/// Accepts a dialing peer and returns its local name. The caller must have authenticated the remote server against the
-/// CA in the handshake.
+/// Accepts a dialing peer and returns the local name of the peering. The caller must have authenticated the remote
+/// server against the CA in `handshake`.
 ///
 /// # Errors
 /// Peering is disabled, the peer is rejected, or the write failed.
@@ -131,7 +131,7 @@ pub async fn admit(server: Server<'_>, handshake: &PeerHandshake, disabled: bool
 /// # Errors
 /// The trust domain belongs to another cluster, or the write failed.
 pub async fn store_peer_info(server: Server<'_>, name: &str, info: PeerInfo) -> Result<(), PeeringError> {
-    if let Some(change) = server.read(|state| state.update_peer_info(name, info))? {
+    if let Some(change) = server.read(|state| state.update_peer_info_op(name, info))? {
         // A failed check-and-set is ignored, because the server that wins the race writes the same values.
         server.write_documents(vec![change]).await?;
     }
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn unchanged_or_conflicting_peer_info_causes_no_write() {
+    async fn peer_info_is_not_written_if_it_is_unchanged_or_in_conflict() {
         let test = TestServer::start().await;
         let server = test.server();
         let east = create_token_handshake(server, "east").await;

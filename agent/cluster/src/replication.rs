@@ -1,7 +1,8 @@
 //! Replicates keys, plugins, ACLs and config entries from other datacenters. Runs only on the leader.
 //!
-//! Each source has a task that watches it with a blocking query and writes the changes that `agent_core::replication`
-//! plans. The replicated index is held only in memory, so a new leader starts with a full comparison.
+//! Each source has its own task. The task watches the source with a blocking query, and writes the changes computed by
+//! `agent_core::replication`. The last replicated index is held only in memory, so a new leader starts by comparing all
+//! local data with the source.
 
 mod plugins;
 
@@ -91,7 +92,7 @@ struct ReplicationTask {
 enum ReplicatedData {
     /// Keys.
     Keys(Rule),
-    /// The plugin files that the replicated keys select.
+    /// The plugin files for the versions that the replicated keys specify.
     Plugins(Rule),
     /// The tokens, policies and roles of a datacenter.
     Acl(String),
@@ -107,7 +108,7 @@ struct Progress {
     servers: BTreeSet<Arc<str>>,
     /// The time when the replica may have started to fall behind; `None` while it is known to be up to date.
     behind_since: Option<Instant>,
-    /// Whether ACLs have hidden keys since the last full comparison.
+    /// Whether the source's ACLs have filtered any keys out of a response since the last full comparison.
     filtered: bool,
     /// The last error.
     error: String,
@@ -175,7 +176,7 @@ impl ReplicatedData {
                 news.is_partial = is_partial;
                 rule.plan(news, state).map_err(|error| error.to_string())
             }
-            // The commands for plugins depend on downloads: see `plugins`.
+            // The commands for plugins depend on downloads, so the `plugins` module creates them.
             ReplicatedData::Plugins(_) => Ok(Vec::new()),
             ReplicatedData::Acl(datacenter) => {
                 Self::plan_record_updates(news, records::ACL_COLLECTIONS, datacenter, state)
@@ -253,7 +254,7 @@ impl Replication {
                     copying.spawn_boxed(async move { all.copies[place].run_with_restarts(&deps).await });
                 }
             }
-            deps.consensus.leadership_changed(&leadership).await;
+            deps.consensus.wait_for_leadership_change(&leadership).await;
         }
     }
 }
@@ -288,13 +289,15 @@ impl ReplicationTask {
 
     async fn run_with_restarts(&self, deps: &Deps) {
         loop {
-            // Restart after a restore, which discards everything replicated since that snapshot.
+            // Restart replication after a snapshot restore, because the restore discards everything that was replicated
+            // after the snapshot was taken.
             let restored = deps.store.watch(&[Topic::Everything]);
             *self.progress() = Progress { behind_since: Some(Instant::now()), ..Progress::default() };
             tokio::select! {
                 biased;
                 () = restored => {}
-                // Restart with a new replication token, which may be allowed to read other keys.
+                // Restart replication when the replication token changes, because the new token may be allowed to read
+                // different keys.
                 () = deps.access.token_changed(TokenUse::Replication) => {}
                 never = self.replicate_with_backoff(deps) => match never {},
             }
@@ -330,17 +333,19 @@ impl ReplicationTask {
     /// Waits for the next change and replicates it.
     async fn replicate_next_change(&self, deps: &Deps) -> Result<(), String> {
         let Progress { index: from, servers: known, failures, .. } = self.progress().clone();
-        // Do not block after a failure. Otherwise the failure would be reported until the source changes again.
+        // After a failure, use a non-blocking query. Otherwise the progress would keep showing the error until the
+        // source changes again.
         let (index, news, is_partial) = self.fetch_changes(deps, from, failures == 0).await?;
         let servers = deps.wan.server_ids(self.what.datacenter());
         if from > 0 && !servers.is_subset(&known) {
-            // New servers may belong to a new cluster, whose indexes are unrelated.
+            // The source has new servers, which may belong to a new cluster with unrelated indexes. Reset the index, so
+            // that the next query fetches all data for a full comparison.
             self.progress().index = 0;
             return Ok(());
         }
         if index != from {
             self.progress().behind_since.get_or_insert_with(Instant::now);
-            // Apply the writes of earlier leaders first.
+            // Wait until the writes of earlier leaders are applied, before comparing the local state with the source.
             deps.consensus.barrier(ReadMode::Quorum).await.map_err(|error| error.to_string())?;
             for command in self.what.plan_update_commands((&news, is_partial), &deps.store.snapshot())? {
                 write(deps, command).await?;

@@ -1,4 +1,4 @@
-//! [`Server`]: what an operation needs in order to read and change the replicated state.
+//! [`Server`] bundles the dependencies that an operation needs to read and change the replicated state.
 
 use agent_core::state::tables::DocumentOp;
 use agent_core::state::{ApplyResult, Command, Refusal, Reply, State};
@@ -24,7 +24,7 @@ pub struct Server<'a> {
     pub store: &'a Store,
     /// The Raft node.
     pub consensus: &'a Consensus,
-    /// The feature level, which holds back commands that older agents do not support.
+    /// The datacenter's feature level. It keeps this server from using commands that older agents do not support.
     pub levels: &'a FeatureLevels,
     /// The metrics registry, which counts and times writes.
     pub metrics: &'a Metrics,
@@ -88,7 +88,7 @@ impl Server<'_> {
     /// Writes documents and waits until this server can read them. Returns false if a check-and-set failed.
     ///
     /// # Errors
-    /// As [`Server::write`] and [`Server::barrier`].
+    /// Returns the errors of [`Server::write`] and [`Server::barrier`].
     pub async fn write_documents(&self, ops: Vec<DocumentOp>) -> Result<bool, ServerError> {
         let applied = self.write(Command::Documents(ops)).await?;
         self.barrier().await?;
@@ -99,7 +99,8 @@ impl Server<'_> {
     /// method if the caller cannot continue after losing a race.
     ///
     /// # Errors
-    /// As [`Server::write_documents`], or [`ServerError::Conflict`] if a check-and-set failed.
+    /// Returns [`ServerError::Conflict`] if a check-and-set failed. All other errors come from
+    /// [`Server::write_documents`].
     pub async fn update_documents(&self, ops: Vec<DocumentOp>) -> Result<(), ServerError> {
         if self.write_documents(ops).await? { Ok(()) } else { Err(ServerError::Conflict) }
     }

@@ -15,7 +15,8 @@ pub struct Cidr {
 }
 
 impl Cidr {
-    /// Creates the range that shares the first `prefix` bits of `address`. Returns `None` if the prefix is too long.
+    /// Creates the range of addresses whose first `prefix` bits equal those of `address`. Returns `None` if the prefix
+    /// is too long.
     #[must_use]
     pub fn new(address: IpAddr, prefix: u8) -> Option<Cidr> {
         let bits = if address.is_ipv4() { 32 } else { 128 };
@@ -73,7 +74,8 @@ fn network_address(address: IpAddr, prefix: u8) -> IpAddr {
 mod tests {
     use super::*;
 
-    /// Consul 1.8.7 gives the same results when `allow_write_http_from` is tested with the local host's addresses.
+    /// Consul 1.8.7 gives the same results. The comparison used Consul's `allow_write_http_from` setting and the local
+    /// host's addresses.
     #[test]
     fn a_range_contains_the_same_addresses_as_in_go() {
         for (range, address, expected) in [
@@ -118,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_is_displayed_with_its_first_address() {
+    fn a_cidr_range_is_displayed_with_its_network_address() {
         for (text, shown) in
             [("10.1.2.3/8", "10.0.0.0/8"), ("FD00::1/16", "fd00::/16"), ("::ffff:10.0.0.0/104", "10.0.0.0/8")]
         {

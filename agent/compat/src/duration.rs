@@ -1,8 +1,9 @@
 //! Durations as Go writes them: `1h2m3.5s`, `300ms`, `-1.5h`.
 //!
-//! Consul's configuration, check definitions and query strings all use this notation, and its error messages come from
-//! Go's `time.ParseDuration`. Parsing and formatting therefore match Go exactly in range (signed 64-bit nanoseconds),
-//! rounding (fractions are truncated) and messages. Source: the documentation of Go's `time` package.
+//! Consul's configuration, check definitions and query strings all use this notation, and Consul's error messages come
+//! from Go's `time.ParseDuration`. Parsing and formatting therefore have exactly the same range (signed 64-bit
+//! nanoseconds), rounding (fractions are truncated) and messages as in Go. Source: the documentation of Go's `time`
+//! package.
 
 /// One microsecond in nanoseconds.
 pub(crate) const MICROSECOND: i64 = 1_000;
@@ -65,12 +66,12 @@ pub fn parse(text: &str) -> Result<i64, DurationError> {
 
 /// Infers the unit of a bare number that is used as a duration, and returns the length of that unit in nanoseconds.
 ///
-/// Go clients send nanoseconds. An operator who writes `5` or `500` means another unit, because no agent setting is
-/// below 1 ms. Numbers below 1,000 are seconds, as in Consul's lock delays, and numbers below 1,000,000 are
-/// milliseconds. Rejecting such numbers would break clients that work with Consul, because Consul increases intervals
-/// that are too short. The numbers are therefore accepted, and the caller reports the inferred unit.
+/// Go clients send nanoseconds. An operator who writes `5` or `500` means a larger unit, because no agent setting is
+/// below 1 ms. Numbers below 1,000 are read as seconds, as in Consul's lock delays. Other numbers below 1,000,000 are
+/// read as milliseconds. Rejecting such small numbers would break clients that work with Consul, because Consul accepts
+/// them and lengthens any interval that is too short. The caller reports the inferred unit.
 #[must_use]
-pub fn unit_of_number(number: f64) -> i64 {
+pub fn infer_unit_ns(number: f64) -> i64 {
     match number.abs() {
         size if size < 1_000.0 => SECOND,
         size if size < 1_000_000.0 => MILLISECOND,
@@ -81,7 +82,7 @@ pub fn unit_of_number(number: f64) -> i64 {
 /// Parses a non-negative duration into milliseconds, truncating any fraction.
 ///
 /// # Errors
-/// As [`parse`], and when the duration is negative.
+/// Fails in the same cases as [`parse`], and also if the duration is negative.
 pub fn parse_ms(text: &str) -> Result<u64, DurationError> {
     let nanoseconds = parse(text)?;
     u64::try_from(nanoseconds / MILLISECOND)
@@ -168,9 +169,11 @@ fn unit_ns(unit: &str) -> Option<u64> {
     Some(nanoseconds.unsigned_abs())
 }
 
-/// Converts the fractional digits of a unit to nanoseconds, truncating the rest.
+/// Converts the digits after a decimal point to nanoseconds, where `scale` is the length of the unit in nanoseconds.
+/// Fractions of a nanosecond are truncated.
 fn fraction_ns(digits: &str, scale: u64) -> u64 {
-    // An hour has fewer than 10^13 nanoseconds: later digits cannot matter.
+    // Read only the first 18 digits. Later digits cannot matter, because the largest unit, an hour, has fewer than
+    // 10^13 nanoseconds.
     let mut value: u128 = 0;
     let mut divisor: u128 = 1;
     for digit in digits.bytes().take(18) {
@@ -217,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_match_gos_messages() {
+    fn error_messages_are_the_same_as_in_go() {
         for (text, expected) in [
             ("", r#"time: invalid duration """#),
             ("-", r#"time: invalid duration "-""#),
@@ -255,7 +258,7 @@ mod tests {
 
     #[test]
     fn the_unit_of_a_bare_number_is_inferred_from_its_magnitude() {
-        let units = [0.5, 5.0, 999.0, 1_000.0, 999_999.0, 1_000_000.0, 1e10, -5.0].map(unit_of_number);
+        let units = [0.5, 5.0, 999.0, 1_000.0, 999_999.0, 1_000_000.0, 1e10, -5.0].map(infer_unit_ns);
         assert_eq!(units, [SECOND, SECOND, SECOND, MILLISECOND, MILLISECOND, 1, 1, SECOND]);
     }
 
@@ -268,7 +271,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn format_and_parse_round_trip(nanoseconds in any::<i64>()) {
+        fn a_formatted_duration_is_parsed_back_to_the_same_value(nanoseconds in any::<i64>()) {
             prop_assert_eq!(parse(&format(nanoseconds)), Ok(nanoseconds));
         }
 

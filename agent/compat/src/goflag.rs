@@ -1,11 +1,11 @@
 //! Parses flags like Go's `flag` package: `-flag value`, `--flag=value`, and booleans without a value.
 //!
-//! Parsing stops at the first argument that is not a flag, or after `--`. Also formats flag errors and flag tables.
-//! Performs no I/O.
+//! Parsing stops at the first argument that is not a flag, or after `--`. This module also formats flag errors and flag
+//! tables. It performs no I/O.
 
 use std::collections::BTreeMap;
 
-use crate::go::{StrconvError, int_literal, parse_bool, quote, uint_literal};
+use crate::go::{StrconvError, parse_bool, parse_int_literal, parse_uint_literal, quote};
 
 /// Width of a help line without its indentation, in characters.
 const HELP_WIDTH: usize = 67;
@@ -134,12 +134,12 @@ impl ParsedFlags {
 
     /// The value of a [`FlagArgument::Uint`] flag; zero if absent.
     pub fn uint(&self, name: &str) -> u64 {
-        self.last(name).and_then(|value| uint_literal(value).ok()).unwrap_or(0)
+        self.last(name).and_then(|value| parse_uint_literal(value).ok()).unwrap_or(0)
     }
 
     /// The value of a [`FlagArgument::Int`] flag; zero if absent.
     pub fn int(&self, name: &str) -> i64 {
-        self.last(name).and_then(|value| int_literal(value).ok()).unwrap_or(0)
+        self.last(name).and_then(|value| parse_int_literal(value).ok()).unwrap_or(0)
     }
 
     /// The keys and values of a [`FlagArgument::Pair`] flag, in the order given.
@@ -164,7 +164,7 @@ pub fn parse(specs: &[FlagSpec], args: &[String]) -> Result<ParsedFlags, FlagErr
 /// Parses `args` as `parse` does, but also accepts flags after positional arguments, up to `--`.
 ///
 /// # Errors
-/// As [`parse`].
+/// Fails in the same way as [`parse`].
 pub fn parse_interspersed(specs: &[FlagSpec], args: &[String]) -> Result<ParsedFlags, FlagError> {
     parse_arguments(specs, args, true)
 }
@@ -237,11 +237,11 @@ fn validate_flag_value(spec: &FlagSpec, value: &str) -> Result<String, FlagError
             Some(on) => Ok(on.to_string()),
             None => Err(FlagError::InvalidBool { value, name }),
         },
-        FlagArgument::Uint => match uint_literal(&value) {
+        FlagArgument::Uint => match parse_uint_literal(&value) {
             Ok(_) => Ok(value),
             Err(fault) => Err(FlagError::InvalidValue { value, name, reason: number_error_message(fault) }),
         },
-        FlagArgument::Int => match int_literal(&value) {
+        FlagArgument::Int => match parse_int_literal(&value) {
             Ok(_) => Ok(value),
             Err(fault) => Err(FlagError::InvalidValue { value, name, reason: number_error_message(fault) }),
         },
@@ -294,7 +294,7 @@ pub fn usage_after_error(specs: &[FlagSpec]) -> String {
                 format!("  -{} {}", spec.name, spec.value_name)
             }
         };
-        // Go puts the text of a one-letter boolean on the same line.
+        // For a one-letter boolean flag, Go prints the help text on the same line as the flag.
         let gap = if head.len() <= 4 { "\t" } else { "\n    \t" };
         text.push_str(&format!("{head}{gap}{}\n", spec.help));
     }

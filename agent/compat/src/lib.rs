@@ -1,7 +1,7 @@
 //! Go's formats as Consul uses them. This crate performs no I/O and depends on no other crate of the agent.
 //!
-//! Consul's configuration files, clients and scripts depend on how Go parses and prints values, including its error
-//! messages. Do not reword those messages: the recorded cases in `tests/cases` pin them.
+//! Consul's configuration files, clients and scripts depend on how Go parses and prints values, including Go's error
+//! messages. Do not reword those messages: the recorded cases in `tests/cases` check their exact text.
 //!
 //! | Module | Contents |
 //! |---|---|

@@ -1,10 +1,10 @@
 //! Suggests the intended spelling of a mistyped name.
 
-/// Returns the candidate that differs least from `word`, if it is similar enough to be the intended one. Case is
-/// ignored.
+/// Returns the candidate that differs least from `word`, if that candidate is similar enough to be what the user meant.
+/// Case is ignored.
 pub fn closest<'a>(word: &str, candidates: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let word = word.to_lowercase();
-    // Two edits turn most short words into unrelated ones.
+    // Allow only one edit for a short word, because two edits turn most short words into unrelated words.
     let edits_max = if word.len() <= 4 { 1 } else { 2 };
     let of_similar_length =
         candidates.into_iter().filter(|candidate| candidate.len().abs_diff(word.len()) <= edits_max);

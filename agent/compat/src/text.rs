@@ -36,8 +36,8 @@ pub enum DecodeError {
 /// UTF-16 without a byte order mark is detected by the zero byte in its first character. This works because every
 /// supported format starts with an ASCII character and contains no NUL characters.
 ///
-/// If lines end in a bare carriage return, each carriage return is converted to a newline, because only a newline ends
-/// a comment.
+/// If lines end in a bare carriage return, each carriage return is converted to a newline. Without this conversion, a
+/// comment in the text would continue past the end of its line.
 ///
 /// # Errors
 /// The bytes are in another encoding, or are corrupt.
@@ -157,7 +157,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..64)) {
+        fn decoding_arbitrary_bytes_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..64)) {
             let _ = decode(&bytes).map_err(|error| error.to_string());
         }
     }

@@ -59,7 +59,7 @@ pub struct Health {
 }
 
 impl State {
-    /// Returns why a running container must not get traffic, if there is a reason.
+    /// Returns the reason why a running container must not receive traffic, or `None` if it may receive traffic.
     pub fn unavailability(&self) -> Option<&'static str> {
         match self.health.as_ref().map(|health| health.status.as_str()) {
             _ if self.paused => Some("The container is paused."),
@@ -176,7 +176,8 @@ impl Container {
                 _ if shares_host => ("", number),
                 _ => return None,
             };
-            // A wildcard bind includes the node's address, so the service uses the node's address.
+            // A port that is bound to a wildcard address is reachable at the node's address. Leave the service address
+            // empty, so that the node's address is used.
             let address = if matches!(address, "0.0.0.0" | "::") { "" } else { address };
             let address = if rules.address.is_empty() { address } else { &rules.address };
             Some(Port { number, is_udp: protocol == "udp", address: address.to_owned(), port: port.parse().ok()? })
@@ -208,18 +209,20 @@ impl Container {
         if let Some(check) = self.check_definition(&said, port) {
             service["Check"] = check;
         }
-        // Metadata is public, and the command or path of a check may contain a password.
+        // Keep the check attributes out of the metadata, because metadata is public and a check's command or path may
+        // contain a password.
         said.retain(|name, _| !name.starts_with("check_"));
         ExternalSource::CONTAINERS.record_owner(&mut said, self.short_id());
         service["Meta"] = said.into_iter().map(|(key, value)| (key, Value::from(value))).collect::<Map<_, _>>().into();
         Some(service)
     }
 
-    /// Returns a port's attributes from labels and environment variables, keyed without the `SERVICE_` prefix. The flag
-    /// is true if the service name was set specifically for that port.
+    /// Returns a port's attributes from the labels and environment variables. The keys omit the `SERVICE_` prefix. The
+    /// returned Boolean is true if the service name was set specifically for that port.
     fn port_attributes(&self, port: &str) -> (BTreeMap<String, String>, bool) {
         let env = self.config.env.iter().flatten().filter_map(|pair| pair.split_once('='));
-        // An application may have its own variables with this prefix, such as SERVICE_PASSWORD.
+        // Skip variables that look like credentials, because an application may have its own `SERVICE_` variables, such
+        // as `SERVICE_PASSWORD`.
         let env = env.filter(|(name, value)| {
             is_registration_setting(name) || !is_credential_name(name) && !has_credentials(value)
         });
@@ -252,7 +255,7 @@ impl Container {
         } else {
             format!("{address}:{}", port.port)
         };
-        // Without the slash, a path such as `@host/` would name another host.
+        // Always put a slash after the port. Otherwise, a path such as `@host/` would change the host of the URL.
         let url = |scheme: &str, path: &str| format!("{scheme}://{at}/{}", path.strip_prefix('/').unwrap_or(path));
         let mut check = if let Some(path) = get("http") {
             json!({"HTTP": url("http", path), "Method": get("http_method").unwrap_or_default()})
@@ -356,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn labels_and_environment_variables_set_names_and_checks_per_port() {
+    fn each_port_gets_its_service_name_and_check_from_labels_and_environment_variables() {
         let ports =
             json!({"80/tcp": port_bindings("8080"), "53/udp": port_bindings("53"), "9/tcp": port_bindings("9")});
         let labels = json!({
@@ -387,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn host_network_containers_register_their_exposed_ports() {
+    fn exposed_ports_are_registered_if_the_container_uses_the_host_network() {
         let mut host = running_container(&[], json!({"SERVICE_NAME": "ssh"}), json!({}));
         assert_eq!(host.services(&default_rules()), Vec::<Value>::new(), "it is not published");
         let internal = RegistrationRules { internal: true, ..default_rules() };

@@ -1,7 +1,7 @@
 //! Decides which plugins and templates are disabled at startup, because they were running when the agent crashed.
 //!
 //! The agent keeps a [`CrashRecord`] in a file, and erases the record on a clean exit. If the agent finds a record from
-//! the current boot at startup, it has therefore crashed. A record from an earlier boot means a power cut and is
+//! the current boot at startup, it has therefore crashed. A record from an earlier boot indicates a power cut and is
 //! ignored. Times are measured from the boot.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,7 +25,8 @@ const CRASH_HISTORY_RETENTION: Duration = Duration::from_secs(3600);
 /// The maximum number of subjects whose crashes are counted.
 const SUSPECTS_MAX: usize = 32;
 
-/// A plugin file or a template, identified by its content, so that a corrected version runs at once.
+/// A plugin file or a template. It is identified by its content, so a corrected version is not affected by the
+/// quarantine of the faulty version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct CrashSuspect(u64);
 
@@ -68,14 +69,14 @@ pub struct CrashRecord {
     pub boot: String,
     /// The subjects that are using a CPU. A subject is listed once for each of its threads.
     pub running: Vec<CrashSuspect>,
-    /// The subjects of recent crashes.
+    /// The crash history of each subject that was involved in a recent crash.
     pub suspects: BTreeMap<CrashSuspect, CrashHistory>,
 }
 
 impl CrashRecord {
-    /// Counts a crash for each subject that was running, and returns the record to start with. Returns `None` if this
-    /// record is not from the current boot, `boot`.
-    pub fn after_crash(mut self, boot: &str, now: Duration) -> Option<CrashRecord> {
+    /// Counts a crash for each subject that was running, and returns the initial record for the restarted agent.
+    /// Returns `None` if this record's boot ID differs from `boot`, the current boot ID.
+    pub fn count_crash(mut self, boot: &str, now: Duration) -> Option<CrashRecord> {
         self.suspects.retain(|_, suspicion| now < suspicion.expires_at());
         for subject in BTreeSet::from_iter(std::mem::take(&mut self.running)) {
             if self.suspects.len() < SUSPECTS_MAX || self.suspects.contains_key(&subject) {
@@ -91,8 +92,8 @@ impl CrashRecord {
         self.suspects.get(&subject).copied().filter(|suspicion| now < suspicion.quarantine_end())
     }
 
-    /// Returns when the agent can stop recording which subjects are running. `now` is the time of its restart after a
-    /// crash.
+    /// Returns the time at which the agent can stop recording which subjects are running. `now` is the time at which
+    /// the agent restarted after a crash.
     pub fn suspect_tracking_end(&self, now: Duration) -> Duration {
         self.suspects.values().map(CrashHistory::expires_at).fold(now + CRASH_HISTORY_RETENTION, Duration::max)
     }
@@ -104,12 +105,12 @@ mod tests {
 
     const MINUTE: Duration = Duration::from_secs(60);
 
-    /// Returns the record after a series of crashes. Each crash is given as its minute and the subjects that were
-    /// running.
+    /// Returns the record after a series of crashes. Each element of `crashes` has the time of a crash, in minutes, and
+    /// the subjects that were running.
     fn record_after_crashes(crashes: &[(u32, &[u64])]) -> CrashRecord {
         crashes.iter().fold(CrashRecord::default(), |record, (minute, running)| {
             let running = running.iter().copied().map(CrashSuspect).collect();
-            CrashRecord { running, ..record }.after_crash("", *minute * MINUTE).expect("the boot is the same")
+            CrashRecord { running, ..record }.count_crash("", *minute * MINUTE).expect("the boot is the same")
         })
     }
 
@@ -118,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_plugin_or_template_involved_in_repeated_crashes_is_quarantined() {
+    fn a_plugin_or_template_is_quarantined_only_if_it_is_involved_in_repeated_crashes() {
         let record = record_after_crashes(&[(0, &[1, 2, 2]), (1, &[3]), (2, &[1])]);
         assert_eq!([1, 2, 3].map(|subject| is_disabled(&record, subject, 2)), [true, false, false]);
         assert!(!is_disabled(&record_after_crashes(&[(0, &[1]), (60, &[1])]), 1, 60), "the first crash is forgotten");
@@ -140,6 +141,6 @@ mod tests {
 
     #[test]
     fn a_power_cut_does_not_count_as_a_crash() {
-        assert_eq!(record_after_crashes(&[(0, &[1])]).after_crash("another boot", MINUTE), None);
+        assert_eq!(record_after_crashes(&[(0, &[1])]).count_crash("another boot", MINUTE), None);
     }
 }

@@ -14,7 +14,7 @@ const PREFIX: &str = "sha256:";
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Digest([u8; 32]);
 
-/// A string is not a digest.
+/// The error for a string that is not a valid digest.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{shown:?} is not a digest: expected \"sha256:\" followed by 64 hexadecimal digits")]
 pub struct InvalidDigest {
@@ -96,13 +96,13 @@ mod tests {
     const DIGEST_OF_ABC: &str = "sha256:ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
 
     #[test]
-    fn chunked_input_has_the_same_digest() {
+    fn chunked_input_has_the_same_digest_as_contiguous_input() {
         assert_eq!(Digest::of(b"abc").to_string(), DIGEST_OF_ABC);
         assert_eq!(Digest::of_chunks([&b"a"[..], b"", b"bc"]), Digest::of(b"abc"));
     }
 
     #[test]
-    fn digests_parse_with_or_without_the_prefix() {
+    fn a_digest_is_parsed_with_or_without_the_sha256_prefix() {
         for text in
             [DIGEST_OF_ABC, &DIGEST_OF_ABC[7..], &DIGEST_OF_ABC[7..].to_uppercase(), &format!(" {DIGEST_OF_ABC}\n")]
         {

@@ -1,8 +1,8 @@
 //! How a server divides the free space of its disk between new data, deletions and the next Raft snapshot.
 //!
 //! The log shrinks only after a new snapshot has been written next to the previous snapshot. If data filled the space
-//! that the new snapshot needs, the server could never free any space. The server therefore rejects growth before that
-//! happens.
+//! that the new snapshot needs, the server could never free any space. The server therefore reserves that space, and
+//! rejects writes whose new data would use it.
 
 use crate::state::growth::Growth;
 
@@ -13,11 +13,11 @@ const JOURNAL_CAPACITY_BYTES: u64 = 1 << 20;
 /// The worst-case ratio of disk space to log entry size: the database rounds an entry up to a power of two.
 const LOG_DISK_OVERHEAD_FACTOR: u64 = 2;
 
-/// Space that only deletions and updates of existing records may use.
+/// The space that is reserved for deletions and for updates of existing records.
 const RESERVE_BYTES: u64 = 256 << 10;
 
 /// The minimum log growth that justifies an early snapshot.
-const LOG_BYTES_MIN: u64 = 32 << 10;
+const EARLY_SNAPSHOT_LOG_BYTES_MIN: u64 = 32 << 10;
 
 /// The disk usage figures that decide whether a write is accepted, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -34,10 +34,11 @@ impl Usage {
     /// Returns the minimum log growth between two snapshots when space is short. The minimum is at least 1/16 of the
     /// snapshot size, so snapshots write at most 16 bytes for each byte of log.
     fn min_log_bytes_between_snapshots(&self) -> u64 {
-        LOG_BYTES_MIN.max(self.snapshot / 16)
+        EARLY_SNAPSHOT_LOG_BYTES_MIN.max(self.snapshot / 16)
     }
 
-    /// The free space that writes of `bytes` require; zero for writes that are always attempted.
+    /// Returns the free space that is required to accept writes with a total size of `bytes`. Returns zero for writes
+    /// that do not grow the state, because they are always attempted.
     pub fn required_free_bytes(&self, growth: Growth, bytes: u64) -> u64 {
         let reserve = RESERVE_BYTES + (LOG_DISK_OVERHEAD_FACTOR + 1) * self.min_log_bytes_between_snapshots();
         let reserve = match growth {
@@ -72,7 +73,7 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     #[test]
-    fn a_filling_disk_rejects_new_data_first_and_never_rejects_deletions() {
+    fn low_disk_space_blocks_new_data_first_and_never_blocks_deletions() {
         let admitted = |free| {
             let usage = Usage { free, snapshot: 10 * MIB, log: 0 };
             [Growth::Data, Growth::Control, Growth::Steady, Growth::Shrinks].map(|growth| usage.admits(growth, 100))

@@ -24,9 +24,9 @@ pub struct AdvertiseAddressChoice {
     pub is_fallback: bool,
 }
 
-/// Chooses an IPv4 or IPv6 advertise address: a private address if possible, otherwise a routable address, preferring
-/// the default route's interface. A host without a network still serves local processes, on its link-local or loopback
-/// address.
+/// Chooses an IPv4 or IPv6 advertise address. A private address is preferred to other routable addresses, and within
+/// each kind the default route's interface is preferred. A host without a network falls back to its link-local or
+/// loopback address, so that it can still serve local processes.
 #[must_use]
 pub fn choose_advertise_address(host: &[HostAddress], ipv4: bool) -> AdvertiseAddressChoice {
     let mut candidates: Vec<&HostAddress> = host.iter().filter(|found| found.address.is_ipv4() == ipv4).collect();
@@ -39,7 +39,7 @@ pub fn choose_advertise_address(host: &[HostAddress], ipv4: bool) -> AdvertiseAd
         return AdvertiseAddressChoice { address, is_fallback: false };
     }
     let loopback = if ipv4 { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() };
-    // An IPv6 link-local address is unusable without its interface.
+    // Consider only IPv4 link-local addresses, because an IPv6 link-local address is unusable without its interface.
     let link_local = first(|address| matches!(address, IpAddr::V4(v4) if v4.is_link_local()), false);
     AdvertiseAddressChoice {
         address: link_local.or_else(|| first(is_private, true)).unwrap_or(loopback),

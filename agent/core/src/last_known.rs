@@ -1,8 +1,9 @@
-//! Decides which results an agent keeps on disk for its next start without servers, and when it writes them.
+//! Decides which query results an agent saves to disk, and when it writes them. The agent uses the saved results if no
+//! server is reachable at its next start.
 //!
-//! Each result has its own file. A [`Class::Restriction`] is written at once, because an older version on disk would
-//! allow too much after a power cut. Instances change far more often, so they share a write budget that protects flash
-//! memory. An unchanged result is never written again.
+//! Each result has its own file. A [`Class::Restriction`] is written at once, because otherwise the agent could restart
+//! after a power cut with an older, more permissive version. Lists of service instances change far more often, so their
+//! writes share a budget that limits wear on flash memory. An unchanged result is never written again.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,13 +22,13 @@ const BLOCK_BYTES: usize = 4096;
 /// The delay before a write is attempted again, after a failure or when the write budget is used up.
 const WRITE_DELAY: Duration = Duration::from_secs(60);
 
-/// The budget for writes of instances.
-const INSTANCE_WRITE_RATE: Rate = Rate { per_second: 1.0 / 60.0, burst: 100.0 };
+/// The budget for writing lists of service instances.
+const INSTANCE_LIST_WRITE_RATE: Rate = Rate { per_second: 1.0 / 60.0, burst: 100.0 };
 
 /// The kind of a result. Each class has its own size limit. Variants are only appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Class {
-    /// Decides what is allowed: certificates, roots, intentions, routes and permissions.
+    /// A result that determines what is allowed: certificates, CA roots, intentions, routes or permissions.
     Restriction,
     /// The instances to which a proxy connects.
     ProxyInstances,
@@ -73,7 +74,7 @@ impl Record {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Revision(u64);
 
-/// Orders the responses of concurrent queries for one result.
+/// The information needed to order the responses when several queries for the same result run concurrently.
 #[derive(Clone, Copy, Debug)]
 pub struct ResponseOrder {
     /// The table's revision when the request was sent.
@@ -106,7 +107,7 @@ struct Entry {
     released: Instant,
     /// The revision and the index of the newest response since the agent started.
     newest: Option<(Revision, Index)>,
-    /// The revision of the last change to `record`, until a write of that change has ended.
+    /// The revision of the last change to `record`. Cleared when an attempt to write that change has finished.
     unwritten: Option<Revision>,
     retry_at: Option<Instant>,
 }
@@ -136,7 +137,7 @@ pub struct Table {
 impl Table {
     /// Adds a record that was read from disk.
     pub fn load(&mut self, now: Instant, key: Digest, record: Record) {
-        let fits = self.bytes_of_others(record.class, &key) + record.disk_bytes() <= record.class.bytes_max();
+        let fits = self.disk_bytes_excluding(record.class, &key) + record.disk_bytes() <= record.class.bytes_max();
         let entry = Entry::new(record.class, now);
         self.entries.insert(key, Entry { record: Some(Arc::new(record)), ..entry });
         if !fits {
@@ -166,15 +167,17 @@ impl Table {
         self.revision
     }
 
-    /// Replaces or removes an acquired result, unless a newer response has overtaken this one. Returns `false` if the
-    /// record exceeds the size limit, in which case the previous record is removed.
+    /// Replaces or removes an acquired result, unless a newer response has already been recorded. If the new record
+    /// exceeds the size limit, removes the previous record and returns `false`.
     pub fn update(&mut self, key: &Digest, record: Option<Record>, order: ResponseOrder) -> bool {
         let Some(entry) = self.entries.get_mut(key) else { return true };
-        // The index alone is not enough, because it decreases when a cluster is rebuilt.
+        // Ignore an outdated response. Comparing only the indexes is not enough, because the index decreases when a
+        // cluster is rebuilt.
         if entry.newest.is_some_and(|(revision, index)| order.requested < revision && order.index < index) {
             return true;
         }
-        // A file that was unreadable at startup may be readable at the next start.
+        // If no record was loaded for a restriction, the first response must always replace or remove the restriction's
+        // file. The file may exist but have been unreadable at startup, and the next start could then load it.
         let may_have_unread_file =
             entry.class == Class::Restriction && entry.newest.is_none() && entry.record.is_none();
         self.revision.0 += 1;
@@ -182,12 +185,12 @@ impl Table {
         if entry.record.as_deref() == record.as_ref() && !may_have_unread_file {
             return true;
         }
-        let fits = record.as_ref().is_none_or(|record| self.make_room(key, record));
+        let fits = record.as_ref().is_none_or(|record| self.evict_to_fit(key, record));
         self.replace(key, record.filter(|_| fits));
         fits
     }
 
-    /// Whether the last change of a result still waits for its first write to end.
+    /// Whether a result's last change is still waiting for its first write attempt to finish.
     pub fn is_unwritten(&self, key: &Digest) -> bool {
         self.entries.get(key).is_some_and(|entry| entry.unwritten.is_some())
     }
@@ -200,7 +203,7 @@ impl Table {
             Some((entry.class != Class::Restriction, entry.unwritten.or(retry)?, *key, entry.record.clone()))
         });
         match due.min_by_key(|(uses_budget, revision, ..)| (*uses_budget, *revision)) {
-            Some((true, ..)) if !self.instance_writes.try_take(INSTANCE_WRITE_RATE, now) => {
+            Some((true, ..)) if !self.instance_writes.try_take(INSTANCE_LIST_WRITE_RATE, now) => {
                 Step::Wait(Some(now + WRITE_DELAY))
             }
             Some((_, revision, key, record)) => Step::Write(Write { key, record, revision }),
@@ -233,15 +236,15 @@ impl Table {
         self.entries.retain(|_, entry| entry.is_needed());
     }
 
-    fn bytes_of_others(&self, class: Class, key: &Digest) -> usize {
+    fn disk_bytes_excluding(&self, class: Class, key: &Digest) -> usize {
         let others = self.entries.iter().filter(|(other, entry)| *other != key && entry.class == class);
         others.filter_map(|(_, entry)| entry.record.as_deref()).map(Record::disk_bytes).sum()
     }
 
     /// Evicts unused results of the same class, oldest first, until `record` fits. Returns whether it fits.
-    fn make_room(&mut self, key: &Digest, record: &Record) -> bool {
+    fn evict_to_fit(&mut self, key: &Digest, record: &Record) -> bool {
         let Some(room) = record.class.bytes_max().checked_sub(record.disk_bytes()) else { return false };
-        while self.bytes_of_others(record.class, key) > room {
+        while self.disk_bytes_excluding(record.class, key) > room {
             let of_class = self.entries.iter().filter(|(_, entry)| entry.class == record.class);
             let unused = of_class.filter_map(|(key, entry)| Some((entry.expiry()?, *key)));
             let Some((_, oldest)) = unused.min() else { return false };

@@ -34,10 +34,11 @@ pub const MESH: Level = 4;
 /// The level that adds [`Command::Recover`] on servers. Client agents never see that command.
 pub const RECOVERY: Level = 5;
 
-/// The level that adds the site registry and the enforcement of removals on servers. Client agents see neither feature.
+/// The level that adds the site registry and the enforcement of removals. Both features run on servers and are
+/// invisible to client agents.
 pub const FLEET: Level = 6;
 
-/// The level that adds the alerts and queues of notifiers on servers. Client agents never see alerts or queues.
+/// The level that adds alerts and notifier queues on servers. Client agents never see alerts or queues.
 pub const ALERTS: Level = 7;
 
 /// The level that adds the desired state of a fleet on servers. Client agents never see the new commands.
@@ -47,8 +48,8 @@ pub const ROLLOUTS: Level = 8;
 /// agents.
 pub const GATEWAYS: Level = 9;
 
-/// The level that adds the fleet records and the session checks of version 0.8, which older servers would ignore or
-/// misread. Client agents need neither.
+/// The level that adds the fleet records and the session checks of version 0.8. Older servers would ignore or misread
+/// these additions. Client agents do not need them.
 pub const SAFE_ROLLOUTS: Level = 10;
 
 /// The gossip tag that holds an agent's level. Consul has no such tag.
@@ -136,8 +137,8 @@ impl State {
 }
 
 /// Returns the command that raises the datacenter's feature level. The command has no effect if the level was written
-/// concurrently. Unlike every other command, it may be proposed before the datacenter has the level that it needs. The
-/// leader proposes it according to [`View::next_level`].
+/// concurrently. This is the only command that may be proposed before the datacenter has reached the level that the
+/// command requires. The leader proposes the level that [`View::next_level`] returns.
 pub fn raise_level_command(state: &State, level: Level) -> Command {
     let before = state.document(Collection::Setting, DOCUMENT_ID).value;
     let cas = before.as_ref().map_or(0, |before| before.modify_index);
@@ -194,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn the_recovery_level_requires_upgraded_servers_but_not_upgraded_clients() {
+    fn the_recovery_feature_level_requires_upgraded_servers_but_not_upgraded_clients() {
         let with = |other| view(&[agent("s1", RECOVERY, RECOVERY), other]).next_level(0);
         assert_eq!(with(agent("c1", MESH, 0)), Some(RECOVERY));
         assert_eq!(with(agent("s2", MESH, 0)), Some(MESH));
@@ -202,14 +203,14 @@ mod tests {
     }
 
     #[test]
-    fn the_alerts_level_requires_upgraded_servers_but_not_upgraded_clients() {
+    fn the_alerts_feature_level_requires_upgraded_servers_but_not_upgraded_clients() {
         let with = |other| view(&[agent("s1", ALERTS, ALERTS), other]).next_level(MESH);
         assert_eq!(with(agent("c1", MESH, 0)), Some(ALERTS));
         assert_eq!(with(agent("s2", MESH, 0)), None);
     }
 
     #[test]
-    fn the_safe_rollouts_level_accepts_clients_that_are_one_level_behind() {
+    fn the_safe_rollouts_feature_level_can_be_enabled_while_clients_are_one_level_behind() {
         let with = |other| view(&[agent("s1", SAFE_ROLLOUTS, SAFE_ROLLOUTS), other]).next_level(ROLLOUTS);
         assert_eq!(with(agent("c1", GATEWAYS, 0)), Some(SAFE_ROLLOUTS));
         assert_eq!(with(agent("s2", GATEWAYS, 0)), Some(GATEWAYS));

@@ -1,8 +1,8 @@
 //! The agent's replicated state machine and rules.
 //!
-//! This crate has no async runtime, sockets, files, clock or source of randomness. A stateful rule is a state machine: it
-//! takes an input and the current time, and returns actions and usually its next deadline. Other crates drive it. The
-//! same inputs always give the same result, which the simulator depends on.
+//! This crate has no async runtime, sockets, files, clock or source of randomness. A stateful rule is a state machine:
+//! it takes an input and the current time, and returns actions and usually its next deadline. Other crates drive it.
+//! The same inputs always give the same result, which the simulator depends on.
 //!
 //! Start with [`state`] (the replicated data), then [`store`] (reads) and [`watch`] (blocking queries).
 //!
@@ -19,9 +19,10 @@
 //!
 //! # Invariants
 //!
-//! - Applying a proposal reads only the state, the log index and the proposal. Wall time, IDs and random choices are part
-//!   of the proposal. Lock delays are replicated this way, so a new leader honors them.
-//! - The writer publishes a state before it wakes readers, and a reader subscribes before it reads. No change is missed.
+//! - Applying a proposal reads only the state, the log index and the proposal. Wall time, IDs and random choices are
+//!   part of the proposal. Lock delays are replicated this way, so a new leader honors them.
+//! - The writer publishes a state before it wakes readers, and a reader subscribes before it reads. No change is
+//!   missed.
 //! - A query's index advances when its result may have changed. It is never zero and never decreases, even across
 //!   restarts and tombstone reaping.
 //! - Stored data starts with a version, and unknown versions are rejected. Fields and variants are only appended;
@@ -32,13 +33,14 @@
 //!
 //! # Design decisions
 //!
-//! - A missing key reports a stable index, where Consul reports the newest index of the whole table. Writes to other keys
-//!   therefore do not wake a blocking query for it.
-//! - The topics that a write touches go directly to the watches when its batch is published, not back to the proposer.
-//! - Checks with an interval of at least 1 s are aligned to 100 ms ticks, and so run at most 50 ms off schedule. On an idle
-//!   host, waking the process costs several times as much as a short check.
-//! - Servers compute the web UI's summaries ([`overview`]), because they have the check history. For 300 nodes, each update
-//!   is 49 KB instead of 0.8 MB.
+//! - A query for a missing key reports a stable index, whereas Consul reports the newest index of the whole table.
+//!   Writes to other keys therefore do not wake a blocking query for the missing key.
+//! - When a batch of writes is published, the changed topics are sent directly to the watches, and are not returned to
+//!   the proposer.
+//! - Checks with an interval of at least 1 s are aligned to 100 ms ticks, and so run at most 50 ms off schedule. On an
+//!   idle host, waking the process costs several times as much as a short check.
+//! - Servers compute the web UI's summaries ([`overview`]), because they have the check history. For 300 nodes, each
+//!   update is 49 KB instead of 0.8 MB.
 //! - LAN gossip has its own SWIM implementation: [`agent_gossip`] gives the reasons.
 
 pub mod acl;

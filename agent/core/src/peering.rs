@@ -1,8 +1,8 @@
 //! Cluster peering: independent clusters that export services to each other.
 //!
 //! A peer is not a federated datacenter. A peer's CA authenticates only the peer's servers, and the peer's datacenter
-//! may have the same name as the local datacenter. One cluster generates a [`Token`] and the other cluster redeems it.
-//! The `exported-services` config entry lists the services that a peer may query.
+//! may have the same name as the local datacenter. To establish a peering, one cluster generates a [`Token`] and the
+//! other cluster redeems the token. The `exported-services` config entry lists the services that a peer may query.
 
 mod admission;
 mod disconnect;
@@ -16,7 +16,7 @@ use base64::engine::general_purpose::{STANDARD, URL_SAFE};
 use serde::{Deserialize, Serialize};
 
 pub use admission::{Admission, AdmissionError};
-pub use disconnect::Disconnect;
+pub use disconnect::DisconnectReason;
 
 use crate::acl::rules::{Grant, Kind, Rule};
 use crate::acl::{Default as ByDefault, ResolvedToken};
@@ -31,7 +31,7 @@ use crate::state::tables::{Collection, Document, DocumentOp, Index};
 pub(crate) const PEER_PREFIX: &str = "peer/";
 
 /// The error returned for any peer operation while peering is disabled.
-pub const PEERING_DISABLED: &str = "peering must be enabled to use this endpoint: set peering.enabled = true";
+pub const PEERING_DISABLED_MESSAGE: &str = "peering must be enabled to use this endpoint: set peering.enabled = true";
 
 /// The kind and name of the config entry that lists the exported services.
 const EXPORTED_SERVICES_ENTRY: (mesh::Kind, &str) = (mesh::Kind::ExportedServices, "default");
@@ -50,13 +50,13 @@ pub struct Peer {
     pub authority: String,
     /// The name in the peer's server certificates, such as `server.dc1.consul`.
     pub server_name: String,
-    /// The peer's server addresses; empty if the peer is the dialing side.
+    /// The peer's server addresses; empty if the peer dials this cluster.
     pub addresses: Vec<String>,
     /// The peer's datacenter.
     pub datacenter: String,
     /// The trust domain of the peer's mesh; empty if the peer has no mesh.
     pub trust_domain: String,
-    /// The digest of the secret in an unused token.
+    /// The digest of the peering token's secret, as long as the token has not been redeemed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub secret: Option<Digest>,
     /// User-defined metadata.

@@ -9,11 +9,11 @@ pub enum Level {
     /// No load shedding.
     #[default]
     None,
-    /// Drops responses that are cached for speed or for server outages. All such responses can be recomputed or fetched
-    /// again.
+    /// Drops cached responses, whether they were cached for speed or for use during a server outage. All such responses
+    /// can be recomputed or fetched again.
     Caches,
-    /// Sheds blocking queries, which keep thousands of idle connections open, and new requests at gateways. Clients
-    /// retry.
+    /// Sheds blocking queries, because they keep thousands of idle connections open. Also sheds new requests at
+    /// gateways. Clients retry the rejected requests.
     BlockingQueries,
     /// Sheds every request that is not about this agent itself, and closes the open connections of gateways. Health
     /// checks, DNS, gossip, Raft and sidecar proxies keep running.
@@ -21,9 +21,9 @@ pub enum Level {
 }
 
 impl Level {
-    /// Whether a leader rejects writes that add data at this level. Rejecting these writes keeps the replicated state
-    /// from driving memory use up to the levels at which reads fail. It also ensures that a restarted server has enough
-    /// memory to load the state.
+    /// Whether a leader at this level rejects writes that add data. If the leader accepted them, the replicated state
+    /// could grow until the agent reaches the higher shedding levels, at which reads fail. Rejecting the writes also
+    /// ensures that a restarted server has enough memory to load the state.
     #[must_use]
     pub fn rejects_state_growth(self) -> bool {
         self >= Level::Caches
@@ -42,8 +42,9 @@ impl Level {
     }
 }
 
-/// Returns the limit on connections, and on in-flight requests, across an agent's ingress and API gateways. A request
-/// to a local service takes 4 file descriptors, so the limit leaves half of the descriptors to the rest of the agent.
+/// Returns the maximum number of connections, and of in-flight requests, for all ingress and API gateways of an agent
+/// combined. The limit is the open file limit divided by 8, but at most 8192. A request to a local service takes 4 file
+/// descriptors, so at least half of the descriptors remain for the rest of the agent.
 #[must_use]
 pub fn gateway_clients_max(open_files_max: Option<u64>) -> usize {
     (open_files_max.unwrap_or(u64::MAX) / 8).clamp(1, 8192) as usize
@@ -52,24 +53,24 @@ pub fn gateway_clients_max(open_files_max: Option<u64>) -> usize {
 /// Returns the number of open file descriptors at which listeners stop accepting connections. The remaining descriptors
 /// are reserved for checks, files and outbound connections.
 #[must_use]
-pub fn accept_descriptor_limit(open_files_max: Option<u64>) -> u64 {
+pub fn accept_pause_fd_threshold(open_files_max: Option<u64>) -> u64 {
     let limit = open_files_max.unwrap_or(u64::MAX);
     limit - (limit / 4).min(256)
 }
 
 /// The minimum memory limit. With a lower limit, even an idle agent would shed all load.
-pub const LIMIT_BYTES_MIN: u64 = 16 << 20;
+pub const MEMORY_LIMIT_BYTES_MIN: u64 = 16 << 20;
 
 /// The cap on the default memory limit, in bytes. If the computed default is higher, the agent has no default limit,
 /// because enforcing a limit costs throughput.
-const DEFAULT_LIMIT_BYTES_MAX: u64 = 2 << 30;
+const DEFAULT_MEMORY_LIMIT_BYTES_MAX: u64 = 2 << 30;
 
 /// The memory that the kernel lets the agent use, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HostMemory {
     /// The total RAM, excluding what the kernel reserves.
     pub total: Option<u64>,
-    /// The lowest limit of the agent's cgroup and its ancestors.
+    /// The lowest memory limit among the agent's cgroup and that cgroup's ancestors.
     pub cgroup: Option<u64>,
     /// The limit of the address space (`ulimit -v`).
     pub address_space: Option<u64>,
@@ -85,25 +86,26 @@ fn lowest_limit(limits: impl IntoIterator<Item = Option<u64>>) -> Option<u64> {
 }
 
 impl HostMemory {
-    /// Returns the memory limit to enforce. Lowers a `configured` limit that exceeds the memory that the kernel allows.
+    /// Returns the memory limit to enforce. If `configured` is more than the kernel allows, returns a lower limit
+    /// instead.
     #[must_use]
     pub fn limit(&self, configured: Option<u64>) -> Option<u64> {
-        // The host's memory is shared with other processes and the page cache.
+        // Leave headroom, because the host's memory is shared with other processes and the page cache.
         let of_host = self.total.map(|total| total - (total / 8).max((total / 2).min(128 << 20)));
         let of_cgroup = self.cgroup.map(|max| max - max / 8);
-        // Beyond the address space and commit limits, allocations fail, which aborts the process. Both limits also
-        // count pages that are not resident.
+        // The process aborts if an allocation exceeds the address space limit or the commit limit. Pages count toward
+        // both limits even if they are not resident.
         let allocatable = lowest_limit([
             self.address_space.map(|max| max.saturating_sub(NON_HEAP_BYTES_ESTIMATE)),
             self.commit_limit,
         ]);
         let default = lowest_limit([of_host, of_cgroup, allocatable.map(|max| max - max / 4)]);
-        let default = default.map(|bytes| bytes.max(LIMIT_BYTES_MIN));
+        let default = default.map(|bytes| bytes.max(MEMORY_LIMIT_BYTES_MIN));
         let reachable = lowest_limit([self.total.map(|total| total - total / 8), self.cgroup, allocatable]);
         match configured {
             Some(bytes) if reachable.is_none_or(|reachable| bytes <= reachable) => Some(bytes),
             Some(bytes) => default.map(|default| default.min(bytes)),
-            None => default.filter(|bytes| *bytes <= DEFAULT_LIMIT_BYTES_MAX),
+            None => default.filter(|bytes| *bytes <= DEFAULT_MEMORY_LIMIT_BYTES_MAX),
         }
     }
 }
@@ -149,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_level_rises_with_memory_use_and_falls_with_hysteresis() {
+    fn the_pressure_level_rises_with_memory_use_and_falls_with_hysteresis() {
         let mut pressure = Pressure::new(1000);
         let told: Vec<Option<Level>> =
             [100, 749, 750, 710, 860, 955, 905, 899, 860, 799, 702, 699].map(|bytes| pressure.step(bytes)).into();

@@ -11,18 +11,18 @@ pub enum Resource {
     Disk,
     /// The agent is near its memory limit.
     Memory,
-    /// Plugin runs wait for a share of `plugin_memory_max`, or for the system to grant memory.
+    /// Plugin runs are waiting for their share of `plugin_memory_max`, or for the operating system to provide memory.
     PluginMemory,
     /// The agent or the host has reached its limit on open files.
     OpenFiles,
-    /// Host name lookups wait for a thread, because other lookups get no response.
+    /// Host name lookups are waiting for a free thread, because earlier lookups have not received a response.
     Resolver,
     /// The agent or the host has reached its limit on threads and processes.
     Threads,
 }
 
-/// The prefix of the check name under which a site reports a shortage. A shortage is reported as a check problem,
-/// because a hub of version 0.7 has no other problem kind for shortages.
+/// The check name prefix for shortages. An edge site reports a shortage to its hub as a problem with a check that has
+/// this prefix, because a version 0.7 hub has no separate problem kind for shortages.
 pub const CHECK_PREFIX: &str = "shortage:";
 
 impl Resource {

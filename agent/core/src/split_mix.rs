@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_sequence_of_a_seed_never_changes() {
+    fn a_fixed_seed_always_produces_the_same_sequence() {
         let mut sequence = SplitMix64::new(1_234_567);
         let expected = [6_457_827_717_110_365_317, 3_203_168_211_198_807_973, 9_817_491_932_198_370_423];
         assert_eq!(expected.map(|_| sequence.next_u64()), expected);

@@ -2,7 +2,8 @@
 //!
 //! The writer (Raft's apply loop) publishes a new [`State`] with the topics that changed. Readers take a snapshot and
 //! may wait for topics. The writer always publishes before it wakes readers, so a woken reader sees the change. A
-//! reader registers its [`Watch`] before it takes its snapshot, so that it misses no change in between:
+//! reader registers its [`Watch`] before it takes its snapshot, so that it cannot miss a change made after the
+//! snapshot:
 //!
 //! ```text
 //! let mut watch = store.watch(&topics);
@@ -87,7 +88,8 @@ impl Store {
         self.readiness.store(readiness as u8, Ordering::Release);
     }
 
-    /// Marks the state as [`Readiness::Behind`], and wakes all readers, which would otherwise miss the changes.
+    /// Marks the state as [`Readiness::Behind`] and wakes all readers. Otherwise, waiting readers would miss the
+    /// changes that this server has not applied yet.
     pub fn mark_behind_and_wake_readers(&self) {
         self.reset_readiness(Readiness::Behind);
         let due = self.waiting.lock().fire_all();
@@ -96,7 +98,8 @@ impl Store {
 
     /// Raises the readiness to `readiness`. Never lowers it.
     pub fn advance_readiness(&self, readiness: Readiness) {
-        // Every request reads this field, so avoid writing it needlessly.
+        // Every request reads the `readiness` field, so avoid needless writes to it. Once the state is ready, the
+        // readiness cannot rise any further.
         if !self.is_ready() {
             self.readiness.fetch_max(readiness as u8, Ordering::AcqRel);
         }
@@ -143,7 +146,8 @@ impl Store {
     }
 }
 
-/// A future that resolves if a watched topic has changed since it was created or last resolved.
+/// A future that resolves when a watched topic changes. Any change counts that occurs after the future was created or
+/// after it last resolved.
 ///
 /// It can be awaited again after resolving (`(&mut watch).await`). It stays registered until dropped, and remembers
 /// changes that occur while it is not being polled.

@@ -1,13 +1,14 @@
 //! Macros for logging at the trace level, for crates that depend on `tracing`.
 //!
-//! Released binaries are built without `tracing`'s trace level, which libraries use for about a thousand statements that
-//! the log never shows. The agent's own trace statements use the debug level instead, with a suffix on their target.
-//! The log treats a statement with that suffix as a trace statement.
+//! The published binaries are built without `tracing`'s trace level, because libraries contain about a thousand trace
+//! statements that the log never shows. The agent's own trace statements use the debug level instead, with a suffix on
+//! their target. The log treats a statement with that suffix as a trace statement.
 
 /// The suffix that [`trace_target!`](crate::trace_target) appends to the module path.
 pub const TARGET_SUFFIX: &str = "#trace";
 
-/// The target that gives a debug event or span of the calling module the trace level.
+/// Expands to a `tracing` target for the calling module. A debug event or span with this target is logged at the trace
+/// level.
 #[macro_export]
 macro_rules! trace_target {
     () => {

@@ -27,7 +27,7 @@ fn command_encodings_match_the_golden_file() {
 }
 
 #[test]
-fn golden_commands_decode() {
+fn the_commands_in_the_golden_file_can_be_decoded() {
     let pinned = read(&golden_file_path("commands.hex"));
     for (line, (name, command)) in pinned.lines().zip(commands()) {
         let bytes = decode_hex(line.strip_prefix(name).expect("the file has the commands in order"));
@@ -52,7 +52,7 @@ fn snapshot_encodings_match_the_golden_files() {
 }
 
 #[test]
-fn golden_snapshots_decode() {
+fn the_snapshots_in_the_golden_files_can_be_decoded() {
     for (name, state) in SNAPSHOTS {
         let pinned: Vec<u8> = read(&golden_file_path(name)).lines().flat_map(decode_hex).collect();
         assert_eq!(snapshot::decode(&pinned), Ok(state()), "{name}");
@@ -67,9 +67,9 @@ fn proposal(command: Command) -> Proposal {
 fn commands() -> Vec<(&'static str, Command)> {
     let mut all = vec![
         ("register", Command::Register(Box::new(sample_registration()))),
-        ("deregister-node", deregister(None, None)),
-        ("deregister-service", deregister(Some("web-1"), None)),
-        ("deregister-check", deregister(None, Some("c1"))),
+        ("deregister-node", deregister_command(None, None)),
+        ("deregister-service", deregister_command(Some("web-1"), None)),
+        ("deregister-check", deregister_command(None, Some("c1"))),
         ("session-create", Command::SessionCreate(Box::new(session("s1", SessionBehavior::Delete)))),
         ("session-destroy", Command::SessionDestroy { id: "s1".to_string() }),
         ("tombstone-reap", Command::TombstoneReap { up_to: 300 }),
@@ -78,9 +78,9 @@ fn commands() -> Vec<(&'static str, Command)> {
     all.extend(kv_ops().into_iter().map(|(name, op)| (name, Command::Kv(op))));
     all.push(("autopilot", autopilot_command(None)));
     all.push(("autopilot-cas", autopilot_command(Some(7))));
-    all.push(("plugin-chunk", plugin_chunk(b"plugin")));
-    all.push(("plugin-set", plugin_set(b"plugin", None, Some(7))));
-    all.push(("plugin-set-signed", plugin_set(b"plugin", Some(signature()), None)));
+    all.push(("plugin-chunk", plugin_chunk_command(b"plugin")));
+    all.push(("plugin-set", plugin_set_command(b"plugin", None, Some(7))));
+    all.push(("plugin-set-signed", plugin_set_command(b"plugin", Some(signature()), None)));
     all.push(("plugin-remove", Command::PluginRemove { name: "redis".to_string() }));
     all.push(("documents", documents_command()));
     all.push(("documents-of-access-control", acl_documents_command()));
@@ -88,23 +88,23 @@ fn commands() -> Vec<(&'static str, Command)> {
         "restore",
         Command::Restore(RestoreChunk { id: 7, size: 5, offset: 0, bytes: b"piece".as_slice().into() }),
     ));
-    all.push(("prepared query", Command::Documents(vec![put(Collection::Query, "q1", None)])));
+    all.push(("prepared query", Command::Documents(vec![put_op(Collection::Query, "q1", None)])));
     let of_mesh = [(Collection::ConfigEntry, "service-defaults/web"), (Collection::MeshAuthority, "current")];
-    all.push(("mesh", Command::Documents(of_mesh.map(|(collection, id)| put(collection, id, None)).to_vec())));
+    all.push(("mesh", Command::Documents(of_mesh.map(|(collection, id)| put_op(collection, id, None)).to_vec())));
     all.push((
         "recover",
         Command::Recover(RestoreChunk { id: 7, size: 5, offset: 0, bytes: b"chunk".as_slice().into() }),
     ));
-    all.push(("apply-bundle", apply_bundle()));
+    all.push(("apply-bundle", apply_bundle_command()));
     all
 }
 
-fn apply_bundle() -> Command {
-    let Command::PluginSet { name, version, .. } = plugin_set(b"plugin", Some(signature()), None) else {
+fn apply_bundle_command() -> Command {
+    let Command::PluginSet { name, version, .. } = plugin_set_command(b"plugin", Some(signature()), None) else {
         unreachable!()
     };
     Command::ApplyBundle(vec![
-        BundleOp::Document(put(Collection::Applied, "head", Some(3))),
+        BundleOp::Document(put_op(Collection::Applied, "head", Some(3))),
         BundleOp::PutKey("a/b".to_string(), BlobRef::of(b"value")),
         BundleOp::DeleteKey("a/c".to_string()),
         BundleOp::PrunePrefix("a/".to_string()),
@@ -113,7 +113,7 @@ fn apply_bundle() -> Command {
     ])
 }
 
-fn put(collection: Collection, id: &str, cas: Option<u64>) -> DocumentOp {
+fn put_op(collection: Collection, id: &str, cas: Option<u64>) -> DocumentOp {
     let document = Document {
         names: vec!["secret".to_string()],
         expires_ms: 1_800_000_000_000,
@@ -127,30 +127,30 @@ fn put(collection: Collection, id: &str, cas: Option<u64>) -> DocumentOp {
 /// Returns a command that writes to the ACL collections, which require feature level 2.
 fn acl_documents_command() -> Command {
     Command::Documents(vec![
-        put(Collection::AclPolicy, "p1", None),
-        put(Collection::AclRole, "r1", None),
-        put(Collection::AclToken, "t1", None),
-        put(Collection::AuthMethod, "m1", None),
-        put(Collection::BindingRule, "b1", None),
+        put_op(Collection::AclPolicy, "p1", None),
+        put_op(Collection::AclRole, "r1", None),
+        put_op(Collection::AclToken, "t1", None),
+        put_op(Collection::AuthMethod, "m1", None),
+        put_op(Collection::BindingRule, "b1", None),
     ])
 }
 
 fn documents_command() -> Command {
     let id = || "i2".to_string();
     Command::Documents(vec![
-        put(Collection::Setting, "s1", None),
-        put(Collection::Authority, "a1", Some(0)),
-        put(Collection::Invitation, "i1", None),
+        put_op(Collection::Setting, "s1", None),
+        put_op(Collection::Authority, "a1", Some(0)),
+        put_op(Collection::Invitation, "i1", None),
         DocumentOp::Delete { collection: Collection::Invitation, id: id(), cas: Some(0) },
         DocumentOp::Expect { collection: Collection::Invitation, id: id(), index: 0 },
     ])
 }
 
-fn plugin_chunk(bytes: &[u8]) -> Command {
+fn plugin_chunk_command(bytes: &[u8]) -> Command {
     Command::PluginChunk { digest: Digest::of(bytes), size: bytes.len() as u64, offset: 0, bytes: bytes.into() }
 }
 
-fn plugin_set(bytes: &[u8], signature: Option<Signature>, cas: Option<u64>) -> Command {
+fn plugin_set_command(bytes: &[u8], signature: Option<Signature>, cas: Option<u64>) -> Command {
     let version = PluginVersion {
         digest: Digest::of(bytes),
         version: "1.2.3".to_string(),
@@ -182,7 +182,7 @@ fn autopilot_command(cas: Option<u64>) -> Command {
     Command::Autopilot { config: Box::new(config), cas }
 }
 
-fn deregister(service_id: Option<&str>, check_id: Option<&str>) -> Command {
+fn deregister_command(service_id: Option<&str>, check_id: Option<&str>) -> Command {
     Command::Deregister {
         node: "n1".to_string(),
         service_id: service_id.map(str::to_string),
@@ -351,9 +351,9 @@ fn state() -> State {
         Command::Kv(KvOp::Delete { key: "gone".to_string() }),
         Command::SessionDestroy { id: "s1".to_string() },
         autopilot_command(None),
-        plugin_chunk(b"plugin"),
-        plugin_set(b"plugin", Some(signature()), None),
-        plugin_chunk(b"upload"),
+        plugin_chunk_command(b"plugin"),
+        plugin_set_command(b"plugin", Some(signature()), None),
+        plugin_chunk_command(b"upload"),
     ];
     let mut state = State::default();
     for (index, command) in (1..).zip(commands) {

@@ -1,7 +1,8 @@
 //! The `lictor` binary: selects the allocator and runs the command line.
 
-/// The global allocator. Records consist of many small allocations that are freed across threads. The C library's
-/// allocator spends a third of a write's time on those allocations, and never returns memory to the OS.
+/// The global allocator. Stored records consist of many small allocations, which one thread may allocate and another
+/// may free. With the C library's allocator, those allocations take a third of the time of a write, and memory is never
+/// returned to the OS.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

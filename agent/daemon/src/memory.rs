@@ -31,7 +31,7 @@ pub async fn enforce_memory_limit(limit_bytes: u64, api: &Api, forget_dns: impl 
     loop {
         tokio::select! {
             _ = ticks.tick() => {}
-            () = api.shedding.input_threshold_reached() => {}
+            () = api.shedding.wait_for_memory_check_threshold() => {}
         }
         let resident_bytes = match resident_bytes(&status) {
             Ok(bytes) => bytes,
@@ -63,7 +63,7 @@ pub async fn enforce_memory_limit(limit_bytes: u64, api: &Api, forget_dns: impl 
 
 fn report_memory_shortage(api: &Api, level: Level, limit_bytes: u64) {
     if let Api::Server(server) = api {
-        server.consensus.set_memory_short(level.rejects_state_growth());
+        server.consensus.set_memory_shortage(level.rejects_state_growth());
     }
     let effect = match level {
         Level::None => None,

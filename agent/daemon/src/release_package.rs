@@ -11,20 +11,21 @@ use agent_core::fleet::release::Encoding;
 use lzma_rust2::filter::bcj::BcjWriter;
 use lzma_rust2::{Action, FilterConfig, Lzma2Options, Lzma2Stream, Lzma2Writer, Status};
 
-/// The dictionary sizes are part of the encodings, because a raw LZMA2 stream does not state them.
-const WHOLE_DICTIONARY_BYTES: u32 = 4 << 20;
+/// The dictionary sizes are fixed for each encoding, because a raw LZMA2 stream does not store its dictionary size.
+const WHOLE_FILE_DICTIONARY_BYTES: u32 = 4 << 20;
 const DELTA_DICTIONARY_BYTES: u32 = 1 << 20;
 
-/// Larger files get the fastest settings. Only unoptimized builds exceed this size.
-const THOROUGH_BYTES_MAX: usize = 48 << 20;
+/// Files above this size are packed with the fastest settings. Only unoptimized builds exceed this size.
+const HIGH_COMPRESSION_INPUT_BYTES_MAX: usize = 48 << 20;
 
-/// The length of the chunks that bidiff matches separately. Its time is quadratic in the length of a run of equal
-/// bytes, and a chunk bounds that length.
+/// The length of the chunks that bidiff matches separately. bidiff's running time is quadratic in the length of a run
+/// of equal bytes, and chunking bounds the length of such a run.
 const SCAN_CHUNK_BYTES: usize = 64 << 10;
 
 const BUFFER_BYTES: usize = 64 << 10;
 
-/// Decodes a package. Blocks. `base` is the file of `Package::base`. Both files are read from their start.
+/// Decodes a package into `out`. Performs blocking I/O. `base` is the file that `Package::base` refers to. Both
+/// `package` and `base` are read from the beginning.
 ///
 /// # Errors
 /// The package is damaged or yields more than `bytes_max` bytes, or I/O failed. `out` has then received a part of the
@@ -55,7 +56,7 @@ pub(crate) fn unpack_bytes(
     Ok(content)
 }
 
-/// Compresses a whole file, with the branch filter that suits its machine code.
+/// Compresses a whole file. An x86-64 or ARM64 executable first passes through the BCJ filter for its architecture.
 pub(crate) fn pack(content: &[u8]) -> io::Result<(Encoding, Vec<u8>)> {
     let filter = |mut writer: BcjWriter<Vec<u8>>| writer.write_all(content).and_then(|()| writer.finish());
     let (encoding, filtered) = match elf_architecture(content) {
@@ -66,7 +67,7 @@ pub(crate) fn pack(content: &[u8]) -> io::Result<(Encoding, Vec<u8>)> {
     Ok((encoding, compress(filtered.as_deref().unwrap_or(content), encoding)?))
 }
 
-/// Returns a package of [`Encoding::Delta`].
+/// Returns a package with [`Encoding::Delta`] that turns `base` into `content`.
 pub(crate) fn pack_delta(base: &[u8], content: &[u8]) -> io::Result<Vec<u8>> {
     // bidiff panics if it has to search an empty base.
     if base.is_empty() {
@@ -74,7 +75,7 @@ pub(crate) fn pack_delta(base: &[u8], content: &[u8]) -> io::Result<Vec<u8>> {
         patch.write(&bidiff::Control { add: &[], copy: content, seek: 0 })?;
         return compress(&patch.into_inner(), Encoding::Delta);
     }
-    let sort_partitions = if base.len() > THOROUGH_BYTES_MAX { 4 } else { 1 };
+    let sort_partitions = if base.len() > HIGH_COMPRESSION_INPUT_BYTES_MAX { 4 } else { 1 };
     let parameters = bidiff::DiffParams::new(sort_partitions, Some(SCAN_CHUNK_BYTES)).map_err(io::Error::other)?;
     let mut patch = Vec::new();
     bidiff::simple_diff_with_params(base, content, &mut patch, &parameters)?;
@@ -91,15 +92,16 @@ pub(crate) fn elf_architecture(content: &[u8]) -> Option<&'static str> {
 }
 
 fn dictionary_bytes(encoding: Encoding) -> u32 {
-    if encoding == Encoding::Delta { DELTA_DICTIONARY_BYTES } else { WHOLE_DICTIONARY_BYTES }
+    if encoding == Encoding::Delta { DELTA_DICTIONARY_BYTES } else { WHOLE_FILE_DICTIONARY_BYTES }
 }
 
 fn compress(bytes: &[u8], encoding: Encoding) -> io::Result<Vec<u8>> {
-    let mut options = Lzma2Options::with_preset(if bytes.len() > THOROUGH_BYTES_MAX { 0 } else { 9 });
+    let mut options = Lzma2Options::with_preset(if bytes.len() > HIGH_COMPRESSION_INPUT_BYTES_MAX { 0 } else { 9 });
     let lzma = &mut options.lzma_options;
     lzma.dict_size = dictionary_bytes(encoding);
     if encoding == Encoding::Lzma2Arm64 {
-        // Every instruction has four bytes, so a byte's position predicts it better than the preceding byte.
+        // Every ARM64 instruction is four bytes long, so a byte is predicted better from its position than from the
+        // preceding byte.
         (lzma.lc, lzma.lp) = (2, 2);
     }
     let mut writer = Lzma2Writer::new(Vec::new(), options);
@@ -130,7 +132,7 @@ fn decode(
         return copy_bounded(&mut decompressor, bytes_max, out);
     }
     let base = base.ok_or_else(|| invalid_data("the base of the delta is missing"))?;
-    // bipatch reads its numbers one byte at a time.
+    // Buffer the patch, because bipatch reads integers one byte at a time.
     let patch = BufReader::with_capacity(BUFFER_BYTES, decompressor);
     copy_bounded(&mut bipatch::Reader::new(patch, base).map_err(invalid_data)?, bytes_max, out)
 }
@@ -152,8 +154,8 @@ fn invalid_data(reason: impl ToString) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, reason.to_string())
 }
 
-/// Reads an LZMA2 stream. The library's own reader is generic, so it would be compiled with this crate's optimization
-/// level, which is 0 in tests.
+/// Reads an LZMA2 stream. This replaces the library's own reader, which is generic and would therefore be compiled with
+/// this crate's optimization level (0 in tests).
 struct Decompressor<'a> {
     package: &'a mut dyn BufRead,
     stream: Lzma2Stream,
@@ -164,7 +166,8 @@ impl Read for Decompressor<'_> {
         while !buffer.is_empty() {
             let input = self.package.fill_buf()?;
             let action = if input.is_empty() { Action::Finish } else { Action::Run };
-            // bipatch would mistake `UnexpectedEof` for the end of the patch.
+            // Report every error as `InvalidData`, because bipatch would mistake `UnexpectedEof` for the end of the
+            // patch.
             let step = self.stream.process(input, buffer, action).map_err(invalid_data)?;
             self.package.consume(step.bytes_consumed);
             if step.bytes_produced > 0 || step.status == Status::StreamEnd {
@@ -186,9 +189,9 @@ mod tests {
 
     use super::*;
 
-    /// The `xz` program has compressed these packages. Releases that exist must keep unpacking.
+    /// These packages were compressed with the `xz` program. Existing releases must remain decodable.
     #[test]
-    fn the_encodings_never_change() {
+    fn existing_packages_remain_decodable_in_every_encoding() {
         let code = [&b"lictor\0\0\xe8\x10\0\0\0\0\0\0\x01\0\0\x94\x01\0\0\x94"[..], &b"lictor".repeat(8)].concat();
         for (encoding, package, content) in [
             (Encoding::Lzma2, "4ABHABpdADYaSI6LWGpPk4SerygBsV8pMNZj9r82MAAAAA==", &code[..]),
@@ -204,9 +207,9 @@ mod tests {
     }
 
     #[test]
-    fn a_whole_file_gets_the_filter_of_its_architecture() {
+    fn packing_selects_the_compression_filter_by_elf_architecture() {
         for (machine, expected) in [(0x3e, Encoding::Lzma2X86), (0xb7, Encoding::Lzma2Arm64), (0xf3, Encoding::Lzma2)] {
-            let content = [&b"\x7fELF"[..], &[0; 14], &[machine, 0], &noise(200_001)].concat();
+            let content = [&b"\x7fELF"[..], &[0; 14], &[machine, 0], &incompressible_bytes(200_001)].concat();
             let ((encoding, package), mut out) = (pack(&content).unwrap(), Vec::new());
             unpack(file_with(&package), encoding, None, content.len() as u64, &mut out).unwrap();
             assert!(encoding == expected && out == content, "{expected:?}");
@@ -215,8 +218,8 @@ mod tests {
     }
 
     #[test]
-    fn deltas_are_small_also_for_empty_and_identical_files_and_long_runs() {
-        let (old, zeros) = (noise(200_000), vec![0; 300_000]);
+    fn deltas_stay_small_even_for_empty_files_identical_files_and_long_runs_of_equal_bytes() {
+        let (old, zeros) = (incompressible_bytes(200_000), vec![0; 300_000]);
         let edited = [&old[100_000..], &b"inserted"[..], &old[..90_000]].concat();
         let (old_run, new_run) = ([&zeros[..], &old[..99]].concat(), [&zeros[5..], &old[..99]].concat());
         let cases: [(&[u8], &[u8]); 7] = [
@@ -238,7 +241,7 @@ mod tests {
 
     #[test]
     fn a_truncated_or_oversized_package_is_an_error() {
-        let (base, content) = (noise(1000), noise(1100));
+        let (base, content) = (incompressible_bytes(1000), incompressible_bytes(1100));
         let delta = pack_delta(&base, &content).unwrap();
         assert!(unpack_bytes(&delta, Encoding::Delta, None, 1100).is_err());
         assert!(unpack_bytes(&delta, Encoding::Delta, Some(&base[..500]), 1100).is_err());
@@ -257,7 +260,7 @@ mod tests {
     }
 
     /// Returns incompressible bytes. A shorter result is a prefix of a longer one.
-    fn noise(length: usize) -> Vec<u8> {
+    fn incompressible_bytes(length: usize) -> Vec<u8> {
         (0_u32..).flat_map(|block| *Digest::of(&block.to_le_bytes()).as_bytes()).take(length).collect()
     }
 

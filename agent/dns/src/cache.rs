@@ -6,9 +6,10 @@
 //!   otherwise                                     -> `shares`, encoded             -> cache
 //! ```
 //!
-//! An entry is never stale: a service's index changes with its answers, the policy is compared by identity, and records
-//! that contain the time expire after 1 second. `respond` handles uncacheable questions and truncated answers. Each
-//! receive loop has its own cache, bounded in bytes, so there is no lock.
+//! The cache never serves a stale entry, for three reasons: a service's index changes whenever its answers change, the
+//! DNS policy is compared by pointer identity, and records that contain the current time expire after 1 second.
+//! `respond` handles uncacheable questions and truncated answers. Each receive loop has its own size-limited cache, so
+//! no lock is needed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,7 +33,8 @@ const CACHE_BYTES_MAX: usize = 2 << 20;
 /// The approximate overhead of an entry, in bytes.
 const ENTRY_OVERHEAD_BYTES: usize = 256;
 
-/// The largest client payload size for which answers are cached, in bytes. EDNS clients usually advertise less.
+/// Answers are cached only for clients whose maximum payload size is at most this many bytes. EDNS clients usually
+/// advertise a smaller size.
 const PACKET_BYTES_MAX: usize = 4096;
 
 /// The TC (truncated) bit in the header's third byte.
@@ -41,7 +43,7 @@ const TRUNCATED_FLAG: u8 = 0x02;
 /// The size of an OPT record without options.
 const OPT_BYTES: usize = 11;
 
-/// Encoded answers by question. Only the record order is chosen per response.
+/// Maps each question to its encoded answer. Only the order of the records is chosen anew for each response.
 pub(super) struct Cache {
     config: Arc<DnsConfig>,
     /// The fingerprint of the ACL permissions that the answers were computed with.
@@ -62,10 +64,10 @@ enum Entry {
 struct CachedAnswer {
     service: ServiceName,
     index: Index,
-    /// The only second, in Unix time, during which the entry is valid. Set only for an empty answer, whose SOA record
+    /// If set, the entry is valid only during this second of Unix time. Set only for an empty answer, whose SOA record
     /// contains the current time.
     second: Option<u32>,
-    /// The header of the empty answer.
+    /// The header of the empty answer (the response without any record groups).
     head: [u8; HEADER_BYTES],
     /// The bytes that follow the question in the empty answer.
     tail: Vec<u8>,
@@ -203,13 +205,14 @@ impl CachedAnswer {
         ENTRY_OVERHEAD_BYTES + self.service.len() + self.tail.len() + pieces + size_of_val(&self.order[..])
     }
 
-    /// Writes a response, given the request up to the end of its question. Returns `false` if not even one record fits.
-    /// Records are dropped as in [`agent_core::dns::trim::trim`].
+    /// Writes a response to `out`. `question` is the request up to the end of its question section. Returns `false` if
+    /// not even one record fits. Records are dropped as in [`agent_core::dns::trim::trim`].
     fn write(&mut self, question: &[u8], seed: u64, out: &mut Vec<u8>) -> bool {
         let most = self.had.min(self.room.records_max());
         self.shuffle_distinct(most, seed);
         let room = self.room.bytes_max.saturating_sub(question.len() + self.tail.len());
-        let whole: usize = self.order[..most].iter().map(|at| self.pieces[*at].with_all_additionals().len()).sum();
+        let whole: usize =
+            self.order[..most].iter().map(|at| self.pieces[*at].answer_with_all_additionals().len()).sum();
         let (count, whole) = if most == self.had && whole <= room {
             (most, true)
         } else {
@@ -256,7 +259,7 @@ impl CachedAnswer {
         let fits = |at: &usize| {
             let piece = &self.pieces[self.order[*at]];
             size_bytes += if self.is_first_group_for_target_name(*at) {
-                piece.with_first_additional().len()
+                piece.answer_with_first_additional().len()
             } else {
                 piece.answer().len()
             };
@@ -265,7 +268,7 @@ impl CachedAnswer {
         (0..most).take_while(fits).count()
     }
 
-    /// Whether the record group at position `at` is the first in the order with its target name.
+    /// Whether the record group at position `at` in `order` is the first group with its target name.
     fn is_first_group_for_target_name(&self, at: usize) -> bool {
         let name = self.pieces[self.order[at]].name;
         self.order[..at].iter().all(|other| self.pieces[*other].name != name)
@@ -289,7 +292,8 @@ impl CachedAnswer {
     }
 }
 
-/// Encodes each share (the records of one instance) as a record group. Returns `None` if any share cannot be encoded.
+/// Encodes the records of each instance as one record group. Returns `None` if any instance's records cannot be
+/// encoded.
 fn encode_record_groups(bytes: &[u8], request: &Request, list: Vec<InstanceRecords>) -> Option<Vec<RecordGroup>> {
     let mut names = BTreeMap::new();
     let mut pieces = Vec::with_capacity(list.len());

@@ -107,11 +107,11 @@ impl cases::dns::DnsTarget for CatalogViaClient {
 }
 
 #[test]
-fn a_client_answers_recorded_questions_as_consul_does() {
+fn a_client_agent_returns_the_same_answers_as_those_recorded_from_consul() {
     for file in cases::case_files("dns", "txt") {
         let case = std::fs::read_to_string(&file).expect("the case is readable");
         let config = cases::dns::required_dns_config(&case).map(load_dns_config).unwrap_or_default();
-        let answered = cases::dns::with_actual_answers(
+        let answered = cases::dns::replay_and_record_answers(
             &case,
             &mut CatalogViaClient(TestCatalog { config, ..TestCatalog::default() }),
         );
@@ -242,7 +242,7 @@ async fn a_client_agent_answers_like_consul_when_no_server_is_reachable() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn unresponsive_servers_time_out_with_servfail() {
+async fn a_query_returns_servfail_if_the_servers_do_not_respond_in_time() {
     let (sender, _questions) = mpsc::channel(1024);
     let (_client, address) = start_client_dns(UnresponsiveServers(sender), DnsConfig::default()).await;
     let began = tokio::time::Instant::now();
@@ -254,7 +254,7 @@ async fn unresponsive_servers_time_out_with_servfail() {
 }
 
 #[tokio::test]
-async fn queries_waiting_for_a_server_are_limited_and_do_not_block_other_queries() {
+async fn queries_that_wait_for_a_server_are_limited_and_do_not_block_other_queries() {
     let (sender, mut questions) = mpsc::channel(1024);
     let theirs = DnsConfig { recursors: vec![start_mock_recursor(0).await], ..DnsConfig::default() };
     let (_client, address) = start_client_dns(UnresponsiveServers(sender), theirs).await;

@@ -8,8 +8,8 @@
 //!                                                                  -> unreachable: the fallback in the buffer
 //! ```
 //!
-//! Every question includes the client agent's DNS policy. The number of pending questions and their duration are
-//! bounded.
+//! Every forwarded question includes the client agent's DNS policy. The agent limits how many questions are pending,
+//! and how long each may take.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -102,8 +102,9 @@ impl Forwarder {
         encoded
     }
 
-    /// Sends `request` to the servers. `reply` holds the fallback response on entry, and the response to send on
-    /// return. If no server responds, `reverse` questions go to the recursors.
+    /// Sends `request` to the servers. The caller passes the fallback response in `reply`, and this function leaves the
+    /// final response there. If no server responds and the request is a reverse lookup (`reverse`), the request goes to
+    /// the recursors.
     pub(super) async fn forward_to_servers(
         &self,
         recursors: &Recursors,
@@ -119,7 +120,7 @@ impl Forwarder {
         match said.map(|said| (said.head, said.packet)) {
             None if !reverse => {}
             None | Some((DnsReply::Recurse, _)) => {
-                if let Some(answer) = recursors.try_ask(config, request, transport).await {
+                if let Some(answer) = recursors.try_query_recursors(config, request, transport).await {
                     *reply = answer;
                 }
             }

@@ -1,7 +1,7 @@
-//! The encoded records of one service instance, relocatable within a packet.
+//! The encoded records of one service instance, which can be copied to any position in a packet.
 //!
-//! Names in additional records may be compression pointers (RFC 1035, section 4.1.4). A fragment adjusts its pointers
-//! when it is copied, and never points into another fragment.
+//! Names in additional records may be compression pointers (RFC 1035, section 4.1.4). A record group adjusts its
+//! pointers when it is copied, and never points into another group.
 
 /// An answer record and its additional records.
 pub(super) struct RecordGroup {
@@ -21,8 +21,9 @@ pub(super) struct RecordGroup {
 }
 
 impl RecordGroup {
-    /// Parses a packet whose question ends at `start`, followed by one answer and its additional records. Compression
-    /// pointers may appear only at the end of owner names. Returns `None` if there is no answer.
+    /// Parses a packet that has one answer record and its additional records. These records begin at offset `start`,
+    /// where the question ends. Compression pointers may appear only at the end of owner names. Returns `None` if there
+    /// is no answer.
     pub(super) fn read(packet: &[u8], start: usize, same: usize, name: usize) -> Option<RecordGroup> {
         let bytes = packet.get(start..)?.to_vec();
         let (mut ends, mut pointers) = (Vec::new(), Vec::new());
@@ -33,7 +34,8 @@ impl RecordGroup {
             }
             if bytes[at] != 0 {
                 let target = usize::from(u16::from_be_bytes([bytes[at], *bytes.get(at + 1)?]) & 0x3fff);
-                // The answer's pointer targets the question, whose offset never changes.
+                // Record only the pointers of additional records. The answer record points to the question, whose
+                // offset never changes.
                 if !ends.is_empty() {
                     pointers.push((at, target.checked_sub(start)?));
                 }
@@ -60,12 +62,12 @@ impl RecordGroup {
     }
 
     /// Returns the answer with all additional records.
-    pub(super) fn with_all_additionals(&self) -> &[u8] {
+    pub(super) fn answer_with_all_additionals(&self) -> &[u8] {
         &self.bytes
     }
 
     /// Returns the answer with only the first additional record.
-    pub(super) fn with_first_additional(&self) -> &[u8] {
+    pub(super) fn answer_with_first_additional(&self) -> &[u8] {
         &self.bytes[..self.first_end]
     }
 

@@ -1,13 +1,14 @@
-//! Answers service lookups when neither a server nor a cache can, as after a power cut.
+//! Answers service lookups when neither a server nor a cache is able to answer, for example after a power cut.
 //!
-//! The answer combines the services that this agent runs, with their current health, and the instances on other nodes
-//! that a client agent has saved for earlier lookups. With ACLs, the saved permissions of the DNS token filter it.
+//! An answer combines two sources: this agent's own services with their current health, and the instances on other
+//! nodes that a client agent saved after earlier lookups. If ACLs are enabled, the answer is filtered by the saved
+//! permissions of the DNS token.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 
 use agent_cluster::acl::{AccessControl, TokenPermissions, TokenUse};
-use agent_cluster::last_known::{LastKnown, Slot, digest_of};
+use agent_cluster::last_known::{LastKnownResults, Slot, digest_of};
 use agent_cluster::views::Views;
 use agent_core::digest::Digest;
 use agent_core::dns::name::{Question, parse};
@@ -28,15 +29,15 @@ use super::local::{subject_of_question, view_key};
 use super::packet::decode;
 use super::respond::{Transport, respond};
 
-/// The maximum number of services that wait to be saved.
+/// The maximum number of services that can be queued for saving.
 const UNSAVED_SUBJECTS_MAX: usize = 256;
 
 /// The services that this agent runs.
 type LocalServices = Box<dyn Fn() -> Arc<LocalView> + Send + Sync>;
 
-/// What DNS knows without a server.
+/// The DNS fallback, which answers from local and saved data while no server can answer.
 pub struct LastKnownDns {
-    store: Arc<LastKnown>,
+    store: Arc<LastKnownResults>,
     access: Arc<AccessControl>,
     datacenter: String,
     node: Arc<Node>,
@@ -44,38 +45,39 @@ pub struct LastKnownDns {
     permissions: Slot,
     unsaved: Mutex<BTreeSet<Subject>>,
     looked_up: Notify,
-    /// For each node with a known instance, the last service that led to it. An SRV record names the node, and many
-    /// clients then look up its address.
+    /// Maps a node to the last service lookup that found an instance on that node. The map is needed because an SRV
+    /// record names the node, and many clients then look up the node's address.
     subjects_by_node: Mutex<BTreeMap<String, Subject>>,
 }
 
 impl LastKnownDns {
-    /// Creates the fallback of the agent on `node`.
-    pub fn new(store: Arc<LastKnown>, access: Arc<AccessControl>, datacenter: &str, node: Node) -> LastKnownDns {
+    /// Creates the DNS fallback for the agent that runs on `node`.
+    pub fn new(store: Arc<LastKnownResults>, access: Arc<AccessControl>, datacenter: &str, node: Node) -> LastKnownDns {
         let permissions = store.slot(Class::Restriction, &["DNS permissions"]);
         let (local, unsaved, looked_up, subjects_by_node) = Default::default();
         let (datacenter, node) = (datacenter.to_owned(), Arc::new(node));
         LastKnownDns { store, access, datacenter, node, local, permissions, unsaved, looked_up, subjects_by_node }
     }
 
-    /// Connects the agent's own services, which are loaded after DNS has started. Only the first call has an effect.
+    /// Sets the source of the agent's own services, which are loaded after DNS has started. Only the first call has an
+    /// effect.
     pub fn set_local_services(&self, view: impl Fn() -> Arc<LocalView> + Send + Sync + 'static) {
         self.local.get_or_init(|| Box::new(view));
     }
 
-    /// Resolves after a lookup that may have used newer data than the saved data.
+    /// Waits until the agent handles a DNS lookup that may have used newer data than the saved data.
     pub async fn wait_for_lookup(&self) {
         self.looked_up.notified().await;
     }
 
-    /// Notes a lookup on a server, which saves only the permissions.
+    /// Records that this server handled a lookup. A server saves only the DNS token's permissions, not the instances.
     pub(super) fn note_server_lookup(&self) {
         if self.access.settings.enabled {
             self.looked_up.notify_one();
         }
     }
 
-    /// Notes a lookup on a client agent.
+    /// Records that this client agent handled a lookup of `subject`, and queues that service for saving.
     pub(super) fn note_client_lookup(&self, subject: &Subject) {
         let mut unsaved = self.unsaved.lock();
         if unsaved.len() < UNSAVED_SUBJECTS_MAX && !unsaved.contains(subject) {
@@ -84,8 +86,8 @@ impl LastKnownDns {
         }
     }
 
-    /// Saves the permissions with which the servers answer for the DNS token `token`. Those of a token that expires are
-    /// not saved, because the clock may be wrong after a power cut.
+    /// Saves the permissions that the servers apply to the DNS token `token`. If the token has an expiration time, its
+    /// permissions are not saved, because the clock may be wrong after a power cut.
     pub async fn save_permissions(&self, token: &str, permissions: TokenPermissions) {
         let permissions = permissions.as_deref();
         let is_lasting = permissions.is_none_or(|resolved| resolved.expires_ms == 0);
@@ -107,8 +109,9 @@ impl LastKnownDns {
         }
     }
 
-    /// Replaces SERVFAIL in `out` if the question is about a service with known instances, or about a node of such an
-    /// instance. Never answers NXDOMAIN, because the service may have instances that this agent does not know.
+    /// Replaces a SERVFAIL response in `out` if the question is about a service with known instances, or about a node
+    /// that hosts such an instance. Never answers NXDOMAIN, because the service may have instances that this agent does
+    /// not know.
     pub(super) fn replace_servfail(&self, view: View<'_>, request: &[u8], transport: Transport, out: &mut Vec<u8>) {
         if !has_response_code(out, ResponseCode::ServFail) {
             return;
@@ -116,19 +119,28 @@ impl LastKnownDns {
         let subject = subject_of_question(request, view.config, &self.datacenter);
         let Some(subject) = subject.or_else(|| self.subject_of_node_question(request, view.config)) else { return };
         let context = self.context(&self.access.token(TokenUse::Dns));
-        let Some(state) = self.known_state(&subject, self.saved_instances(&subject, &context)) else { return };
+        let Some(state) = self.catalog_with_local_instances(&subject, self.saved_instances(&subject, &context)) else {
+            return;
+        };
         self.subjects_by_node.lock().extend(state.nodes.keys().map(|node| (node.clone(), subject.clone())));
         self.replace_response(View { state: &state, ..view }, request, transport, out);
     }
 
-    /// Replaces NXDOMAIN in `out` with the agent's own instances, if the catalog in `view` lists this running agent as
-    /// failed. Servers without a quorum cannot record that a node has returned.
-    pub(super) fn correct_own_failure(&self, view: View<'_>, request: &[u8], transport: Transport, out: &mut Vec<u8>) {
+    /// Replaces an NXDOMAIN response in `out` with the agent's own instances, if the catalog in `view` lists this
+    /// running agent as failed. The catalog can be wrong in this way because servers without a quorum cannot record
+    /// that a node is alive again.
+    pub(super) fn replace_nxdomain_if_marked_failed(
+        &self,
+        view: View<'_>,
+        request: &[u8],
+        transport: Transport,
+        out: &mut Vec<u8>,
+    ) {
         let is_failure = |check: &Arc<Check>| check.id == SERF_HEALTH && check.status == Status::Critical;
         if has_response_code(out, ResponseCode::NXDomain)
             && view.state.node_checks(&self.node.name).value.iter().any(is_failure)
             && let Some(subject) = subject_of_question(request, view.config, &self.datacenter)
-            && let Some(state) = self.known_state(&subject, Vec::new())
+            && let Some(state) = self.catalog_with_local_instances(&subject, Vec::new())
         {
             self.replace_response(View { state: &state, ..view }, request, transport, out);
         }
@@ -160,7 +172,8 @@ impl LastKnownDns {
         digest_of(&[token, &self.datacenter, &format!("{:?}", acl.enabled.then_some(acl.default))])
     }
 
-    /// The order of a response that no other response can overtake, because one task saves all of them.
+    /// Returns a `ResponseOrder` that marks a value as the newest. One task saves all of these values, so they cannot
+    /// arrive out of order.
     fn latest_order(&self) -> ResponseOrder {
         ResponseOrder { requested: self.store.revision(), index: 0 }
     }
@@ -180,7 +193,11 @@ impl LastKnownDns {
     }
 
     /// Returns a catalog with `instances` and the agent's own instances.
-    fn known_state(&self, subject: &Subject, mut instances: Vec<InstanceRecords>) -> Option<Arc<State>> {
+    fn catalog_with_local_instances(
+        &self,
+        subject: &Subject,
+        mut instances: Vec<InstanceRecords>,
+    ) -> Option<Arc<State>> {
         instances.extend(self.local_instances(&self.local.get()?(), subject));
         let cursor = Cursor { publisher: 0, version: 0, state_index: 0, permissions: None, is_filtered: false };
         let update = Update { cursor, index: 1, pretty: false, base: Base::Empty, instances };
@@ -202,8 +219,9 @@ impl LastKnownDns {
         instances.collect()
     }
 
-    /// Returns the healthy instances on other nodes. Hosts do not lose power at the same moment, so if no instance is
-    /// healthy, returns those that were healthy until their node failed.
+    /// Returns the healthy instances on other nodes. If no instance is healthy, returns the instances that were healthy
+    /// until their node failed. Those instances are worth saving because, in a power cut, other hosts may go down
+    /// shortly before this host does.
     fn instances_to_save(&self, state: &State, subject: &Subject) -> Vec<InstanceRecords> {
         let instances = match subject {
             Subject::Service(name) => state.health_instances(name, &[]).value,
@@ -227,8 +245,8 @@ fn slot_name(subject: &Subject) -> [&str; 2] {
     [if matches!(subject, Subject::Connect(_)) { "DNS connect" } else { "DNS service" }, subject.name()]
 }
 
-/// Returns an instance unless it is critical. Its checks are reduced to their worst status, because their output changes
-/// often and their definitions may contain secrets.
+/// Builds the records of an instance, or returns `None` if the instance is critical. Only the worst status of its
+/// checks is kept, because check output changes often and check definitions may contain secrets.
 fn healthy_instance(
     node: Arc<Node>,
     service: Arc<Service>,

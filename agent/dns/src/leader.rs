@@ -13,7 +13,8 @@ use super::ServerResolver;
 
 /// Resolves questions at the leader.
 pub struct LeaderDns {
-    /// Returns the leader's RPC address while the leader answers in place of this server.
+    /// Returns the leader's RPC address if the leader should currently answer in place of this server, and `None`
+    /// otherwise.
     pub substitute: Box<dyn Fn() -> Option<SocketAddr> + Send + Sync>,
     /// The connections to the other servers.
     pub pool: Pool,

@@ -12,12 +12,12 @@
 //! A server answers catalog questions inside the UDP receive loop, without a task or a lock. hickory-server spawns a
 //! task for each query and cannot forward a raw packet, so hickory-server is used only for DNS over TLS and HTTPS.
 //!
-//! A client agent sends its [`policy`] with each question, and the server answers as the client would. Recursion always
-//! uses the recursors of the agent that received the query.
+//! A client agent sends its [`policy`] with each question, and the server applies that policy to the answer. Recursion
+//! always uses the recursors of the agent that received the query.
 //!
-//! A server that has not caught up answers only for the services that it runs. It otherwise returns SERVFAIL, because
-//! resolvers would cache NXDOMAIN. An answer is sent from the address that was queried.
-//! Every buffer, connection and recursion is bounded.
+//! A server whose catalog has not caught up answers only questions about the services on its own node. For other
+//! catalog questions it returns SERVFAIL, because resolvers would cache NXDOMAIN. An answer is sent from the address
+//! that was queried. Buffers, connections and recursions all have limits.
 
 mod cache;
 #[cfg(test)]
@@ -71,7 +71,8 @@ pub use local::ClientCatalogResolver;
 pub use remote::{WanDns, remote_query};
 pub use responder::{DnsResponder, RemoteLookup};
 
-/// The maximum number of bind attempts when the OS picks a port that is free for TCP but in use for UDP.
+/// The maximum number of bind attempts. Binding is retried if the OS picks a port that is free for TCP but in use for
+/// UDP.
 const BIND_ATTEMPTS_MAX: usize = 16;
 
 /// The source of catalog data.
@@ -167,8 +168,8 @@ pub async fn start(options: DnsOptions) -> io::Result<DnsServer> {
         let count = std::thread::available_parallelism().map_or(1, usize::from).min(sockets_max);
         let mut tries = 0;
         let (at, listener, sockets) = loop {
-            // Bind TCP first. The TCP port is bound exclusively, so a second agent on the same port fails here,
-            // although the UDP port can be shared.
+            // Bind TCP first. Processes can share the UDP port but not the TCP port, so a second agent on the same port
+            // fails here.
             let listener = TcpListener::bind(address).await.map_err(context)?;
             let at = listener.local_addr().map_err(context)?;
             tries += 1;

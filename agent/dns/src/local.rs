@@ -1,8 +1,8 @@
 //! Answers service lookups on a client agent from its views, without a request to a server.
 //!
 //! The first lookup of a service is forwarded and starts a subscription. Lookups are also forwarded while the
-//! subscription is interrupted. A service with an instance that has a host name is always forwarded, because its answer
-//! may need other records.
+//! subscription is interrupted. If an instance has a host name as its address, lookups of that service are always
+//! forwarded, because the answer may need other records.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,7 +34,7 @@ pub struct ClientCatalogResolver {
     pub datacenter: Arc<str>,
     /// Wall time and randomness.
     pub env: Env,
-    /// Learns which services are looked up.
+    /// The DNS fallback, which is notified of each service lookup.
     pub last_known: Option<Arc<LastKnownDns>>,
 }
 
@@ -66,7 +66,8 @@ impl ClientCatalogResolver {
     }
 }
 
-/// Returns the instances that a question is about, if it is about one service of the datacenter `local`.
+/// Returns the service that a question looks up. Returns `None` if the question is not about a single service in the
+/// datacenter `local`.
 pub(super) fn subject_of_question(packet: &[u8], config: &DnsConfig, local: &str) -> Option<Subject> {
     let request = decode(packet).ok().filter(|request| !matches!(request.kind, Kind::Soa | Kind::Ns | Kind::Axfr))?;
     let (subject, datacenter) = match parse(&request.name, request.kind, config) {

@@ -255,7 +255,8 @@ impl<'a> Writer<'a, '_> {
 
     fn try_write_record(&mut self, record: &'a Record) -> Option<()> {
         match &record.owner {
-            // The question directly follows the header. Without compression, its name is copied.
+            // With compression, point to the question's name, which directly follows the header. Without compression,
+            // copy that name.
             Owner::Question if self.compress => self.out.extend_from_slice(&[0xc0, HEADER_BYTES as u8]),
             Owner::Question => self.copy_question(),
             Owner::Name(name) => self.write_name(name, self.compress)?,

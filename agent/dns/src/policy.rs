@@ -1,7 +1,7 @@
 //! The DNS policy that a client agent sends to a server with each question.
 //!
-//! The policy holds the settings that affect answers. Recursors stay on the client: a server never contacts an address
-//! that a client supplied. Fields are only appended.
+//! The policy holds the settings that affect answers. The recursor addresses are not sent, because a server never
+//! contacts an address that a client supplied. New fields may only be added at the end of the encoded policy.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn a_policy_round_trips_without_its_recursors() {
+    fn encoding_a_policy_omits_the_recursor_settings_and_preserves_the_other_settings() {
         let recursors = vec![([127, 0, 0, 1], 53).into()];
 
         let arrived = decode(&encode(&DnsConfig { recursors, recursor_timeout_ms: 9, ..non_default_config() }));

@@ -1,8 +1,8 @@
 //! Queries recursors, for external names and for the targets of CNAME records.
 //!
-//! A question is forwarded over the transport that it arrived on, so a truncated reply reaches the client, which
-//! retries over TCP. Failing recursors are skipped. The number and duration of recursions are bounded.
-//! [`super::recursor_addresses`] resolves the recursors' addresses.
+//! A question is forwarded over the transport that it arrived on. A truncated UDP reply is therefore passed to the
+//! client, and the client retries over TCP. Failing recursors are skipped. The number and duration of recursions are
+//! bounded. [`super::recursor_addresses`] resolves the recursors' addresses.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -62,9 +62,10 @@ impl Recursors {
     async fn ask(&self, config: &DnsConfig, request: &[u8], transport: Transport) -> Option<Vec<u8>> {
         let asked = packet::decode(request).map(|request| request.name).unwrap_or_default();
         for recursor in self.recursors_in_query_order(config) {
-            // The system resolver may query this agent for the recursor's own name. Waiting for that lookup would
-            // deadlock.
-            if recursor.may_be_own_name_lookup(&asked) && !self.directory.has_reliable_address(&recursor) {
+            // This question may be the lookup of the recursor's own host name, which the system resolver may send to
+            // this agent. In that case, skip the recursor unless it already has a reliable address, because waiting for
+            // the lookup here would deadlock.
+            if recursor.may_be_lookup_of_recursor_host(&asked) && !self.directory.has_reliable_address(&recursor) {
                 continue;
             }
             let limit = Duration::from_millis(config.recursor_timeout_ms.max(1));
@@ -76,8 +77,8 @@ impl Recursors {
         None
     }
 
-    /// Queries one recursor. If the recursor does not respond, its address may have changed, so its host name is
-    /// resolved once more.
+    /// Queries one recursor. If the recursor does not respond, resolves its host name again, in case its address has
+    /// changed.
     async fn query_recursor(
         &self,
         recursor: &Recursor,
@@ -137,7 +138,12 @@ impl Recursors {
 
     /// Returns the first usable reply from the recursors, like `ask`. If the concurrency limit is reached, sends no
     /// query and returns `None`.
-    pub(super) async fn try_ask(&self, config: &DnsConfig, request: &[u8], transport: Transport) -> Option<Vec<u8>> {
+    pub(super) async fn try_query_recursors(
+        &self,
+        config: &DnsConfig,
+        request: &[u8],
+        transport: Transport,
+    ) -> Option<Vec<u8>> {
         let _permit = self.try_acquire_recursion_permit()?;
         self.ask(config, request, transport).await
     }
@@ -217,8 +223,8 @@ async fn run_step(
         NextStep::Remote { datacenter } => {
             if let Some(remote) = responder.remote_resolver() {
                 let servers = remote.servers(datacenter, reply.clone().into());
-                // Fall back to SERVFAIL, because resolvers would cache NXDOMAIN for a datacenter that is only
-                // unreachable.
+                // Use SERVFAIL as the fallback response. If the datacenter is merely unreachable, NXDOMAIN would be
+                // wrong, and resolvers would cache it.
                 write_servfail(request, reply);
                 Forwarder::new(servers).forward_to_servers(recursors, &config, request, transport, false, reply).await;
             }

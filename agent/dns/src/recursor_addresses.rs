@@ -1,7 +1,7 @@
 //! Resolves recursor names on demand, and excludes the agent's own addresses.
 //!
-//! [`agent_core::dns::recursor`] decides when to resolve again. Lookups run in the background, one at a time, because
-//! the system resolver can hang and occupies one of the few blocking threads.
+//! [`agent_core::dns::recursor`] decides when to resolve a name again. Lookups run in the background, one at a time,
+//! because each lookup occupies one of the few blocking threads and the system resolver can hang.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -64,7 +64,7 @@ impl RecursorAddresses {
 
     /// Whether a recursor can be queried without a lookup.
     pub(super) fn has_reliable_address(&self, recursor: &Recursor) -> bool {
-        self.recursor_entry(recursor).known.lock().is_reliable()
+        self.recursor_entry(recursor).known.lock().is_usable_during_lookup()
     }
 
     /// Records that a recursor responded at `address`.

@@ -35,12 +35,13 @@ struct MockZoneServer {
 }
 
 impl MockZoneServer {
-    /// Serves records, given as `owner type data`, over UDP in at most 512 bytes, and over TCP.
+    /// Serves the records in `zone`, each written as `owner type data`, over UDP and TCP. UDP replies are limited to
+    /// 512 bytes.
     async fn serve(zone: &[&str]) -> MockZoneServer {
         let zone: Arc<[String]> = zone.iter().map(|line| (*line).to_owned()).collect();
         let (listener, socket) = loop {
             let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-            // Another process may be using the same port for UDP.
+            // Retry with a new port if another process is using this port for UDP.
             if let Ok(socket) = UdpSocket::bind(listener.local_addr().expect("it is bound")).await {
                 break (listener, socket);
             }
@@ -103,8 +104,8 @@ fn build_zone_reply(zone: &[String], request: &[u8]) -> Vec<u8> {
 struct HostTableNetwork {
     network: Arc<dyn Network>,
     table: Mutex<BTreeMap<String, Vec<SocketAddr>>>,
-    /// The DNS server to query for names that are not in the table. The lookup fails regardless of that server's
-    /// answer.
+    /// The DNS server to query for names that are not in the table. Its answer is discarded, and the lookup of such a
+    /// name always fails.
     name_server: OnceLock<SocketAddr>,
 }
 
@@ -233,7 +234,7 @@ async fn a_recursor_name_is_resolved_again_after_its_address_changes() {
 }
 
 #[tokio::test]
-async fn a_recursor_that_is_unresolvable_at_startup_is_used_once_its_name_resolves() {
+async fn an_initially_unresolvable_recursor_is_used_once_its_name_resolves() {
     let (env, hosts) = HostTableNetwork::env();
     let outside = MockZoneServer::serve(&CNAME_CHAIN_ZONE).await;
     let (_server, address) =

@@ -81,7 +81,8 @@ pub(super) fn cache_key(question: &DnsQuestion) -> Vec<u8> {
     let DnsQuestion { head, packet } = question;
     let mut key = vec![u8::from(head.tcp)];
     match decode(packet) {
-        // Only the payload size of the EDNS options matters. `dig` sends a new cookie each time.
+        // Include the EDNS payload size in the key, but not the EDNS options, because `dig` sends a new cookie each
+        // time.
         Ok(request) => {
             key.extend_from_slice(packet.get(2..4).unwrap_or_default());
             key.extend_from_slice(packet.get(HEADER_BYTES..request.question_end).unwrap_or_default());

@@ -93,7 +93,8 @@ pub fn respond(view: View<'_>, bytes: &[u8], transport: Transport, out: &mut Vec
     respond_with_recursion_flag(view, !view.config.recursors.is_empty(), bytes, transport, out)
 }
 
-/// Responds on an agent without a catalog, deferring catalog questions to the servers. `view` has an empty state.
+/// Responds to a packet on an agent that has no catalog. Catalog questions are deferred to the servers. `view` has an
+/// empty state.
 pub fn respond_or_defer_to_servers(
     view: View<'_>,
     bytes: &[u8],
@@ -105,12 +106,13 @@ pub fn respond_or_defer_to_servers(
     let reverse = match parse(&request.name, request.kind, view.config) {
         Question::Foreign | Question::Reverse(None) => return responded,
         Question::Reverse(Some(_)) => {
-            // The empty state does not show that the address is unknown, so the fallback must not be NXDOMAIN.
+            // The fallback response must not be NXDOMAIN, because this agent has no catalog and cannot tell whether the
+            // address is registered.
             write_recursion_failure(bytes, &request, out);
             true
         }
-        // The fallback for SOA and NS is the local answer: while no server is reachable, the domain has no name
-        // servers.
+        // For SOA and NS, keep the local answer as the fallback. That answer lists no name servers, which is correct
+        // while no server is reachable.
         _ if matches!(request.kind, Kind::Soa | Kind::Ns) => false,
         _ if request.kind == Kind::Axfr => return responded,
         Question::Address(_) | Question::NoAddress | Question::Unknown => return responded,
@@ -145,8 +147,8 @@ fn respond_without_catalog(view: View<'_>, bytes: &[u8], transport: Transport, o
     }
 }
 
-/// Writes the response to a packet, like [`respond`]. `recursion` says whether the agent has recursors, because `view`
-/// may not list them.
+/// Writes the response to a packet, like [`respond`]. `recursion` says whether the agent has recursors. It is a
+/// separate argument because `view` may omit the recursors.
 pub(super) fn respond_with_recursion_flag(
     view: View<'_>,
     recursion: bool,
@@ -253,7 +255,8 @@ fn write(
     out: &mut Vec<u8>,
 ) {
     let room = size_limit(request, config, transport);
-    // Keep the last packet that `trim` encodes to measure its size, because that packet can usually be sent as is.
+    // `trim` encodes the answer in order to measure its size. Keep the last encoded packet, because it can usually be
+    // sent as is.
     let mut written = None;
     trim(&mut answer, room, config, |answer| {
         packet::encode(bytes, request, answer, encoding, out);
@@ -268,8 +271,9 @@ fn write(
     }
 }
 
-/// Shrinks an answer that is still too large, such as a node with much metadata or one huge record. Drops the
-/// additional section first, then all records, and sets TC so that the client retries over TCP.
+/// Shrinks an answer that is still too large, for example because of extensive node metadata or one huge record. Drops
+/// the additional section first. If that is not enough, drops all records and sets TC, so that the client retries over
+/// TCP.
 fn write_truncated_answer(
     bytes: &[u8],
     request: &Request,
@@ -370,8 +374,8 @@ impl Responder {
         self.respond_after_authorization(bytes, transport, None, out)
     }
 
-    /// Whether the DNS token could not be resolved at the primary datacenter, and the down policy grants nothing. The
-    /// answer must not be NXDOMAIN in that case.
+    /// Whether the DNS token could not be resolved at the primary datacenter, and the ACL down policy grants no
+    /// permissions. The answer must not be NXDOMAIN in that case.
     fn is_dns_token_unresolved(&self, store: &Store) -> bool {
         self.access.settings.token_resolution_datacenter().is_some()
             && self.dns_token_permissions(store).is_some_and(|token| token.is_unresolved())
@@ -422,7 +426,7 @@ impl Responder {
                 })
             }
         };
-        // Forwarded questions are timed when the servers respond.
+        // The duration of a forwarded question is recorded later, when the servers respond.
         if !matches!(responded.next, NextStep::QueryServers { .. }) {
             self.record_query_duration(responded.asked, started);
         }
@@ -451,12 +455,13 @@ impl Responder {
             false => respond(view, bytes, transport, out),
         };
         if let (Some(last_known), NextStep::Send) = (&self.last_known, &responded.next) {
-            last_known.correct_own_failure(view, bytes, transport, out);
+            last_known.replace_nxdomain_if_marked_failed(view, bytes, transport, out);
         }
         responded
     }
 
-    /// Replaces SERVFAIL in `out` with what this agent knows without a server, if anything.
+    /// Replaces a SERVFAIL response in `out` with an answer from the agent's own services and saved data, if there is
+    /// such an answer.
     pub(super) fn fall_back_to_last_known(&self, bytes: &[u8], transport: Transport, out: &mut Vec<u8>) {
         if let Some(last_known) = &self.last_known {
             self.with_view(&State::default(), None, self.env.random.u64(), &self.nothing_resolved, |view, _| {

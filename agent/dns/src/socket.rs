@@ -57,7 +57,7 @@ impl Socket {
         Ok(Socket { udp: UdpSocket::from_std(std::net::UdpSocket::from(socket))?, on_all_addresses })
     }
 
-    /// Waits until the socket is readable. An error refers to a datagram that was sent earlier.
+    /// Waits until the socket is readable. An error here refers to a datagram that this socket sent earlier.
     pub(super) async fn readable(&self) -> io::Result<()> {
         self.udp.readable().await
     }
@@ -129,7 +129,7 @@ impl QueriedAddress {
     /// interface, except for link-local addresses, which require their interface index.
     fn to_reply_source(self) -> QueriedAddress {
         match self {
-            // For a broadcast query, the source is the interface's own address.
+            // If the query was a broadcast, the reply's source is the interface's own address.
             QueriedAddress::V4(info) => QueriedAddress::V4(in_pktinfo { ipi_ifindex: 0, ..info }),
             QueriedAddress::V6(info) if packet_info_address(&info).is_unicast_link_local() => QueriedAddress::V6(info),
             QueriedAddress::V6(info) => QueriedAddress::V6(in6_pktinfo { ipi6_ifindex: 0, ..info }),

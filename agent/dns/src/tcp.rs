@@ -19,17 +19,17 @@ pub(super) const ACCEPT_ERROR_BACKOFF: Duration = Duration::from_millis(50);
 /// Accepts connections until the task is dropped.
 pub(super) async fn serve(listener: TcpListener, answers: StreamHandler) {
     let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    // Dropped with this task, so connections end when the server does.
+    // The set is dropped with this task, so all connections close when the server stops.
     let mut connections = tokio::task::JoinSet::new();
     loop {
         let place = Arc::clone(&places).acquire_owned().await.expect("the semaphore is never closed");
         while connections.try_join_next().is_some() {}
-        agent_runtime::exhaustion::wait_for_client_descriptor(&listener).await;
+        agent_runtime::exhaustion::wait_for_unreserved_descriptor(&listener).await;
         match listener.accept().await {
             Ok((stream, _)) => {
                 let answers = answers.clone();
                 connections.spawn(async move {
-                    // The result is ignored: the client sees the connection close in either case.
+                    // Ignore the result: the client sees the connection close on both success and failure.
                     let _ = serve_tcp_connection(stream, &answers).await;
                     drop(place);
                 });

@@ -18,19 +18,20 @@ use super::respond::{NextStep, Transport, respond, respond_or_defer_to_servers};
 use super::*;
 
 #[test]
-fn answers_to_recorded_questions_match_consul() {
+fn dns_answers_match_those_recorded_from_consul() {
     for file in cases::case_files("dns", "txt") {
         let case = std::fs::read_to_string(&file).expect("the case is readable");
         let config = cases::dns::required_dns_config(&case).map(load_dns_config).unwrap_or_default();
-        let answered = cases::dns::with_actual_answers(&case, &mut TestCatalog { config, ..TestCatalog::default() });
+        let answered =
+            cases::dns::replay_and_record_answers(&case, &mut TestCatalog { config, ..TestCatalog::default() });
         let differences = cases::dns::differences(&case, &answered);
         assert!(differences.is_empty(), "{}:\n{differences}", file.display());
     }
 }
 
-/// Consul 1.8.7 returns SERVFAIL, so the recorded cases do not have these questions.
+/// These questions are not among the test cases recorded from Consul, because Consul 1.8.7 answers them with SERVFAIL.
 #[test]
-fn a_reverse_lookup_of_an_unknown_address_returns_nxdomain_without_recursors() {
+fn a_reverse_lookup_of_an_unknown_address_returns_nxdomain_if_there_are_no_recursors() {
     let mut world = TestCatalog::default();
     let soa = "authority consul. 0 SOA ns.consul. hostmaster.consul. * 3600 600 86400 0";
     assert_eq!(world.ask("9.9.9.10.in-addr.arpa PTR"), ["NXDOMAIN aa", soa]);

@@ -1,4 +1,4 @@
-//! The debug log line of a DNS query, with its [`RequestId`].
+//! Writes the debug log lines of a DNS query, each with the query's [`RequestId`].
 
 use agent_compat::go::uuid_error;
 use agent_runtime::telemetry::RequestId;

@@ -22,7 +22,7 @@ pub(super) async fn serve(socket: Socket, responder: Arc<Responder>, recursors: 
     let mut request = vec![0; REQUEST_BYTES_MAX];
     let mut reply = Vec::with_capacity(MESSAGE_BYTES_MAX);
     let mut cache = Cache::new();
-    // Dropped with this task, so no pending query keeps the socket open after shutdown.
+    // The set is dropped with this task, so no pending query keeps the socket open after shutdown.
     let mut waiting = JoinSet::new();
     loop {
         // UDP socket errors refer to earlier datagrams (port unreachable), so keep receiving.
@@ -48,7 +48,7 @@ pub(super) async fn serve(socket: Socket, responder: Arc<Responder>, recursors: 
                                 drop(permit);
                             });
                         }
-                        // At the concurrency limit, send the fallback response in the buffer.
+                        // The concurrency limit is reached, so send the fallback response that is already in `reply`.
                         None => socket.send(&reply, asker).await,
                     }
                 }

@@ -8,9 +8,9 @@ use super::AgentApi;
 use super::routes::{Handler, Route};
 
 /// Routes without a rate limit. Operators need the snapshot, status, Raft and autopilot routes during an overload. The
-/// ACL and mesh authorization routes are exempt so that a flood of requests cannot block revocations and keep cached
-/// authorization decisions in use.
-const UNLIMITED_ROUTES: [&str; 7] = [
+/// ACL and mesh authorization routes are exempt so that a flood of requests cannot block a revocation. Otherwise,
+/// cached authorization decisions would stay in use after the revocation.
+const RATE_LIMIT_EXEMPT_ROUTES: [&str; 7] = [
     "/v1/snapshot/part",
     "/v1/status/",
     "/v1/operator/raft/",
@@ -36,7 +36,7 @@ pub(super) fn admit_forwarded(api: &AgentApi, request: &Request, route: &Route) 
 fn charge_rate_limit(api: &AgentApi, route: &Route, budget: RateLimitKind) -> Result<(), ApiError> {
     let is_limited = api.limits.rates.rate(budget).is_some()
         && matches!(route.handler, Handler::Server(_))
-        && !UNLIMITED_ROUTES.iter().any(|prefix| route.pattern.starts_with(prefix));
+        && !RATE_LIMIT_EXEMPT_ROUTES.iter().any(|prefix| route.pattern.starts_with(prefix));
     if is_limited {
         api.limits.rates.admit(budget, api.env.now(), &api.metrics)?;
     }

@@ -2,7 +2,7 @@
 
 use agent_api::ca::{CaList, CaView, RevocationView};
 use agent_api::site::timestamp;
-use agent_cluster::ca::rotation::Withdrawals;
+use agent_cluster::ca::rotation::CaOperations;
 use agent_core::ca::rotation::{Dependents, FormerCa};
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, Response};
@@ -25,10 +25,11 @@ pub(super) const ROUTES: &[Route] = &[
         .with_serving_location(ServingLocation::Ours),
 ];
 
-/// Waits until the state is current, because every decision of [`Withdrawals`] depends on it.
-async fn withdrawals(api: &ServerApi) -> Result<Withdrawals<'_>, ApiError> {
+/// Waits until the local state is up to date, and then returns a [`CaOperations`], whose decisions all depend on that
+/// state.
+async fn withdrawals(api: &ServerApi) -> Result<CaOperations<'_>, ApiError> {
     api.server().barrier().await?;
-    Ok(Withdrawals {
+    Ok(CaOperations {
         server: api.server(),
         tls: &api.agent_tls,
         gossip: &api.gossip,
@@ -43,7 +44,8 @@ async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
 
 async fn rotate(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     request.require(Access::Write, Resource::Acl)?;
-    // Every certificate of the former CA expires within one lifetime.
+    // Use one certificate lifetime as the grace period, because every certificate of the former CA expires within that
+    // time.
     let grace = (!request.has_parameter("compromised")).then_some(api.limits.certificate_lifetime);
     withdrawals(api).await?.rotate(grace).await?;
     Ok(Response::json(request, api.limits.pretty, &ca_list(api)))

@@ -1,12 +1,12 @@
 //! Handles the RPCs of other agents on a server: Raft, forwarded HTTP requests, catalog updates and DNS.
 //!
-//! Callers use the RPC connection pool.
+//! The calling agents send these RPCs through the RPC connection pool.
 
 use std::sync::Arc;
 
 use crate::enrollment;
 use crate::fleet::site::clients::answer_application;
-use agent_cluster::client::DNS_STALE_AFTER;
+use agent_cluster::client::REMOTE_DNS_CACHE_FALLBACK_DELAY;
 use agent_cluster::load_shedding::TunnelSlot;
 use agent_cluster::load_shedding::rate::RateLimitKind;
 use agent_cluster::peering;
@@ -85,7 +85,7 @@ impl RpcHandlers for AgentRequests {
         self.serve_http(head, body, |request| request)
     }
 
-    fn http_from_remote(
+    fn handle_http_from_remote(
         &self,
         peer: Option<Arc<str>>,
         head: HttpHead<'_>,
@@ -131,7 +131,7 @@ impl RpcHandlers for AgentRequests {
         })
     }
 
-    fn dns_remote(
+    fn forward_dns_if_remote(
         &self,
         token: &str,
         head: &DnsHead,
@@ -153,7 +153,11 @@ impl RpcHandlers for AgentRequests {
                 match elsewhere {
                     RemoteLookup::Datacenter(datacenter) => {
                         let query = remote_query(datacenter, question.clone(), token.clone(), &api.access);
-                        match api.wan.cached_dns(RemoteDnsQuery { stale_after: Some(DNS_STALE_AFTER), ..query }).await {
+                        match api
+                            .wan
+                            .cached_dns(RemoteDnsQuery { stale_after: Some(REMOTE_DNS_CACHE_FALLBACK_DELAY), ..query })
+                            .await
+                        {
                             Err(RemoteError::NoPath) => dns.answer(&token, &question.head, &question.packet, false),
                             result => result.map_err(|error| error.to_string()),
                         }
@@ -171,7 +175,7 @@ impl RpcHandlers for AgentRequests {
         self.api.shedding.admit_tunnel()
     }
 
-    fn proxy_from_remote(
+    fn open_proxy_connection_for_remote(
         &self,
         peer: Option<Arc<str>>,
         to: ProxyAddress<'_>,
@@ -194,7 +198,12 @@ impl RpcHandlers for AgentRequests {
         })
     }
 
-    fn forward_from_hub(&self, hub: &str, request: ForwardRequest, stream: Box<dyn Stream>) -> BoxFuture<'static, ()> {
+    fn serve_hub_port_forward(
+        &self,
+        hub: &str,
+        request: ForwardRequest,
+        stream: Box<dyn Stream>,
+    ) -> BoxFuture<'static, ()> {
         Box::pin(at_site::serve_hub(Arc::clone(&self.api), hub.to_owned(), request, stream))
     }
 
@@ -207,7 +216,7 @@ impl RpcHandlers for AgentRequests {
         })
     }
 
-    fn peer_updated(&self, name: String, about: PeerInfo) -> BoxFuture<'static, Result<(), String>> {
+    fn record_peer_info(&self, name: String, about: PeerInfo) -> BoxFuture<'static, Result<(), String>> {
         let api = Arc::clone(&self.api);
         Box::pin(async move {
             peering::store_peer_info(api.server(), &name, about).await.map_err(|error| error.to_string())
@@ -219,7 +228,7 @@ impl RpcHandlers for AgentRequests {
         self.dns.answer(token, head, packet, false)
     }
 
-    fn dns_from_remote(
+    fn handle_dns_from_remote(
         &self,
         head: DnsHead,
         packet: Bytes,
@@ -265,7 +274,7 @@ async fn handle_agent_catalog_request(
     head: CatalogRequestHead,
     payload: Bytes,
 ) -> Result<Vec<u8>, String> {
-    // A node certificate authenticates its agent, which needs no token for its own node's records.
+    // An agent that authenticates with a node certificate needs no token for the records of its own node.
     let own_node = who.and_then(|who| match who {
         Principal::Client { node, .. } | Principal::Server { node, .. } => node.as_deref(),
         Principal::Anonymous => None,

@@ -10,7 +10,7 @@ use agent_cluster::acl::{AccessControl, Secret};
 use agent_cluster::ca::server_certificate::Issuer;
 use agent_cluster::client::Servers;
 use agent_cluster::gossip::GossipHandle;
-use agent_cluster::last_known::LastKnown;
+use agent_cluster::last_known::LastKnownResults;
 use agent_cluster::leader::levels::FeatureLevels;
 use agent_cluster::leader::servers::ServerHealth;
 use agent_cluster::load_shedding::LoadShedding;
@@ -76,7 +76,7 @@ pub struct ReloadableSettings {
     pub meta: BTreeMap<String, String>,
     /// The limit on concurrent connections from one client address.
     pub connections_per_client_max: usize,
-    /// The configuration as `lictor doctor` checks it.
+    /// The summary of the configuration that `lictor doctor` checks.
     pub summary: ConfigSummary,
 }
 
@@ -118,7 +118,7 @@ pub struct AgentApi {
     pub release_files: FileStore,
     /// The log stream; `None` in the simulator.
     pub log: Option<LogStream>,
-    /// The state of a hub's requests for the logs and findings of this site's nodes.
+    /// Tracks the requests in which a hub asks this site's nodes for their logs and findings.
     pub diagnostics: crate::Diagnostics,
     /// The audit log, if it is enabled.
     pub audit: Option<Arc<AuditLog>>,
@@ -142,8 +142,9 @@ pub struct AgentApi {
     pub backup: ArcSwapOption<BackupStatus>,
     /// The cached leaf certificates.
     pub leaves: LeafCertificates,
-    /// The data that proxies need after a restart without servers; `None` if the agent saves none.
-    pub last_known: Option<Arc<LastKnown>>,
+    /// The saved data that proxies need if the agent restarts while no server is reachable; `None` if the agent saves
+    /// no such data.
+    pub last_known: Option<Arc<LastKnownResults>>,
     /// The metrics of the proxies and gateways that run in this agent.
     pub proxies: Arc<agent_proxy::ProxyMetrics>,
 }
@@ -249,7 +250,7 @@ impl ServerApi {
         Server { datacenter: &identity.datacenter, env, store, consensus, levels, metrics }
     }
 
-    /// Returns the parts of this server that issue its own certificate.
+    /// Returns an `Issuer` with everything that this server needs to issue its own certificate.
     pub fn certificate_issuer(&self) -> Issuer<'_> {
         Issuer {
             server: self.server(),

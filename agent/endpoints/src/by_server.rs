@@ -33,7 +33,8 @@ impl ClientApi {
     /// # Errors
     /// 500 with Consul's message if no server responds.
     pub(crate) async fn forward_to_server(&self, request: &Request) -> Result<Response, ApiError> {
-        // Only agents may poll for view updates. A poll forwarded for an HTTP client would look like this agent's own.
+        // Reject polls for view updates, which only agents may send. If this agent forwarded such a poll for an HTTP
+        // client, the server would treat the poll as this agent's own.
         if request.path == agent_cluster::views::wire::PATH {
             return Err(ApiError::denied());
         }
@@ -66,7 +67,8 @@ impl ClientApi {
         });
         match (answered.await, question) {
             (Ok(response), question) => {
-                // A server that is catching up after a power failure rejects even stale reads.
+                // Fall back to the cached response, because a server rejects even stale reads while it catches up after
+                // a power failure.
                 if accepts_stale(options.as_ref())
                     && server_specific_rejection(&response) == Some(Rejection::NoLeader)
                     && let Some((seen, age_ms)) =
@@ -142,7 +144,7 @@ impl ServerApi {
     }
 }
 
-/// Decodes the response to a [`permissions_request`]. Returns `None` if it says nothing about the token.
+/// Decodes the response to a [`permissions_request`]. Returns `None` if the response says nothing about the token.
 fn decode_permissions(response: &Response) -> Option<Result<TokenPermissions, UnknownToken>> {
     if response.status != StatusCode::OK {
         return is_unknown_token(response).then_some(Err(UnknownToken));
@@ -220,8 +222,8 @@ fn is_unknown_token(response: &Response) -> bool {
     classify_rejection(response) == Some(Rejection::UnknownToken)
 }
 
-/// Whether a response rejects the request's own token as unknown. The message is not enough to tell, because the ACL
-/// API also uses it for a missing record.
+/// Whether a response rejects the request's own token as unknown. The error message is not enough to decide this,
+/// because the ACL API uses the same message for a missing record.
 fn rejects_token(request: &Request, response: &Response) -> bool {
     is_unknown_token(response) && (!request.path.starts_with("/v1/acl/") || request.path == "/v1/acl/token/self")
 }
@@ -304,8 +306,8 @@ fn forward_error_to_api_error(failure: &ForwardError) -> ApiError {
     ApiError::internal(failure.to_string())
 }
 
-/// Whether the response to a request may be cached. Requests with `since` and the chunks of releases are not cached,
-/// because they are never repeated.
+/// Whether the response to a request may be cached. A request is not cached if it has the `since` parameter or reads a
+/// chunk of a release file, because such requests are never repeated.
 fn is_cacheable(request: &Request) -> bool {
     !request.has_parameter("since") && !request.path.starts_with(crate::fleet::release::CHUNK_PATH)
 }
@@ -340,7 +342,8 @@ fn retry_policy(
         (None, _) => now + hold_time,
     };
     let repeatable = matches!(request.method, Method::GET | Method::HEAD);
-    // The time limit exceeds `hold_time`, because a server without a leader holds a request before it responds.
+    // The time limit exceeds `hold_time`, because a server that has no leader may hold the request for that long before
+    // responding.
     let limit = (repeatable && waits.is_none()).then(|| hold_time + hold_time / 2);
     RetryPolicy { until, repeatable, limit }
 }

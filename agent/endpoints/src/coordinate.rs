@@ -20,7 +20,7 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::ServerApi;
-use super::read::{Consistency, PRE_DATA_LOSS_INDEX_DELAY, ReadOptions, barrier};
+use super::read::{Consistency, INDEX_RESET_RESPONSE_DELAY, ReadOptions, barrier};
 use super::routes::{Route, ServingLocation, route};
 use super::view::CoordinateView;
 
@@ -118,12 +118,13 @@ async fn answer_coordinate_query(
     Ok(response)
 }
 
-/// Returns the time until the index exceeds `known`.
+/// Returns the time until the coordinate index exceeds `known`.
 fn time_until_next_index(known: u64, now_ms: u64) -> Duration {
     match known.saturating_mul(UPDATE_INTERVAL_MS).saturating_sub(now_ms) {
-        // `known` may come from a server whose clock is slightly ahead. If it is far ahead, a clock has been set back.
+        // Allow a wait of up to two intervals, because `known` may come from a server whose clock is slightly ahead. If
+        // `known` is further ahead, a clock has been set back.
         ms if ms <= 2 * UPDATE_INTERVAL_MS => Duration::from_millis(ms),
-        _ => PRE_DATA_LOSS_INDEX_DELAY,
+        _ => INDEX_RESET_RESPONSE_DELAY,
     }
 }
 
@@ -184,7 +185,7 @@ async fn update(api: &ServerApi, request: &Request) -> Result<Response, ApiError
         let name = node.name.clone();
         // Skip gossip members, because a member's next measurement would replace the stored coordinate.
         if !api.gossip.inspect(move |pool| pool.member(&name).is_some()).await? {
-            api.server().update_documents(vec![node.put_coordinate(coordinate, api.env.clock.wall_ms())]).await?;
+            api.server().update_documents(vec![node.put_coordinate_op(coordinate, api.env.clock.wall_ms())]).await?;
         }
     }
     Ok(Response::empty(StatusCode::OK))
@@ -206,7 +207,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_wait_for_the_next_coordinate_index_is_bounded() {
+    fn the_time_until_the_next_coordinate_index_is_bounded() {
         let seconds = [0, 1, 2, 3, 4, 5, 1_000, u64::MAX].map(|known| time_until_next_index(known, 11_000).as_secs());
         assert_eq!(seconds, [0, 0, 0, 4, 9, 1, 1, 1]);
     }

@@ -1,4 +1,5 @@
-//! Cache keys for shared responses, and a cache of the encoded changes that all streams of a key prefix receive.
+//! Cache keys for shared responses, and a cache of encoded changes. All streams that watch the same key prefix share
+//! the encoded changes.
 //!
 //! An entry records the state index that it was encoded at, so it is never stale. The cache is bounded in bytes.
 //! Lists are cached in [`super::lists`].
@@ -35,7 +36,8 @@ struct CachedBodies {
 }
 
 impl BodyCache {
-    /// Returns the cached body for `key` at `index`, or calls `encode`, which filters with `authorizer`.
+    /// Returns the cached body for `key` at `index`. On a cache miss, calls `encode`, which must use `authorizer` to
+    /// filter the body.
     pub(crate) fn get_or_encode(
         &self,
         key: &str,

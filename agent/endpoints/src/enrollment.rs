@@ -12,13 +12,13 @@ use agent_core::ca::eligibility::{
 };
 use agent_core::ca::enrollment::{AgentCa, AlternativeNames, Refusal, store_invitation_op};
 use agent_core::ca::node_keys::{
-    CertificateRejection, EarlierCertificate, Grant, NodeKey, admit_invited_node, record_certificate,
+    CertificateRejection, EarlierCertificate, Grant, NodeKey, admit_invited_node, certificate_issuance_ops,
 };
 use agent_core::digest::Digest;
 use agent_core::state::State;
 use agent_core::state::document::Content;
 use agent_tls::issue::{IssueError, Names, ParseError, SigningCa};
-use agent_tls::{SignerError, names_of_signer, public_key_digest};
+use agent_tls::{SignerError, public_key_digest, verify_and_get_signer_names};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use rustls::pki_types::CertificateDer;
@@ -71,7 +71,8 @@ pub(crate) async fn handle_enroll_request(api: &ServerApi, request: &[u8]) -> Re
     serde_json::to_vec(&enroll(api, request, false).await?).map_err(unavailable_error)
 }
 
-/// Issues a certificate. With `is_admitted_by_hub`, the hub has admitted the client agent, which needs no credential.
+/// Issues a certificate. If `is_admitted_by_hub` is true, the hub has already admitted the client agent, so the agent
+/// needs no credential.
 pub(crate) async fn enroll(
     api: &ServerApi,
     request: EnrollRequest,
@@ -114,7 +115,8 @@ pub(crate) async fn issue_certificate(
         Grant::Token => {
             names.uris.push(AUTO_ENCRYPT_URI.to_owned());
             if let Some(alternative) = &request.https {
-                // A failure of the mesh CA must not cut the client off from the servers.
+                // If the mesh CA fails, log the error and continue, because that failure must not cut the client off
+                // from the servers.
                 let signed = sign_for_https(api, &signer, public_key, names.clone(), alternative).await;
                 let warn = |error: &EnrollError| tracing::warn!(node = request.node, %error, "could not issue an HTTPS certificate");
                 https_chain = signed.inspect_err(warn).ok();
@@ -130,7 +132,7 @@ pub(crate) async fn issue_certificate(
     Ok(EnrollResponse { certificate, authority: authority.certificate, gossip_keys, https_chain, hub_cas })
 }
 
-/// Records the key of a request if necessary, and returns the CA that signs the request.
+/// Records the public key of a certificate request if necessary, and returns the CA that will sign the certificate.
 async fn record_key(
     api: &ServerApi,
     request: &EnrollRequest,
@@ -143,7 +145,7 @@ async fn record_key(
             let pinned = request.renewal.as_ref().filter(|renewed| !renewed.accepts_new_ca);
             let authority = pinned.map_or_else(|| state.agent_ca(), |renewed| issuer_of(state, renewed));
             let authority = authority.ok_or(EnrollError::NoCa)?;
-            let ops = record_certificate(state, node, &authority, grant, api.env.clock.wall_ms())?;
+            let ops = certificate_issuance_ops(state, node, &authority, grant, api.env.clock.wall_ms())?;
             Ok::<_, EnrollError>((authority, ops))
         })?;
         if ops.is_empty() || api.server().write_documents(ops).await? {
@@ -152,7 +154,7 @@ async fn record_key(
     }
 }
 
-/// Returns the CA that claims to have issued a certificate. A client of version 0.7 accepts no other CA.
+/// Returns the CA that the certificate in `renewed` claims as its issuer. A client of version 0.7 accepts no other CA.
 fn issuer_of(state: &State, renewed: &RenewalCredential) -> Option<AgentCa> {
     let former = state.former_cas().into_iter().find(|former| renewed.certificate.ends_with(&former.certificate));
     former.or_else(|| state.agent_ca())
@@ -222,7 +224,7 @@ fn verify_invited_client(
         .decode(&renewed.signature)
         .map_err(|error| malformed_error("signature in the renewal request", error))?;
     let issuer = api.store.read(|state| issuer_of(state, renewed)).ok_or(EnrollError::NoCa)?;
-    let names = names_of_signer(&issuer.certificate, &renewed.certificate, public_key, &signature)?;
+    let names = verify_and_get_signer_names(&issuer.certificate, &renewed.certificate, public_key, &signature)?;
     let leaf = CertificateDer::from_pem_slice(renewed.certificate.as_bytes()).map_err(SignerError::InvalidPem)?;
     let key = public_key_digest(&leaf).ok_or(SignerError::Malformed)?;
     let earlier = EarlierCertificate { key, issuer: Digest::of(&issuer.der()) };
@@ -245,7 +247,7 @@ async fn sign_for_https(
     if api.mesh_authority.is_some() {
         let mesh = api.mesh_ca().get_or_create().await.map_err(unavailable_error)?.content.known;
         let root = mesh.active_root().ok_or(EnrollError::NoMeshRoot)?;
-        // A replaced root stays trusted for one leaf TTL.
+        // Limit the lifetime to one leaf TTL, because a replaced root stays trusted only for that long.
         let lifetime = lifetime.min(std::time::Duration::from_millis(mesh.leaf_ttl_ms()));
         let signer = SigningCa::read(root.certificate.as_bytes(), root.private_key.as_bytes())?;
         return Ok(signer.sign(public_key, &names, validity_from_now(now_ms, lifetime))? + root.cross_signed.as_str());

@@ -119,8 +119,8 @@ pub(crate) fn wan_connection_gauges(links: &[LinkView]) -> Vec<Gauge> {
     gauges.collect()
 }
 
-/// Gauges for each site's connection and report, and for each hub connection. An offline site keeps its series until it
-/// is removed.
+/// Gauges for each site's connection and report, and for each hub connection. An offline site keeps its time series
+/// until the site is removed.
 pub(crate) fn fleet_gauges(fleet: &Fleet, is_hub: bool, now_ms: UnixMs) -> Vec<Gauge> {
     let labeled = |metric: &'static str, label: &'static str, name: &str, value: u64| Gauge {
         name: metric.into(),
@@ -173,7 +173,7 @@ pub(crate) fn certificate_gauges(api: &Api) -> Vec<Gauge> {
         ("agent.https.cert.expiry", https.certificate_ms),
         ("agent.https.ca.expiry", https.ca_ms),
         ("mesh.active-root-ca.expiry", mesh_root_ms),
-        // The root signs leaf certificates itself.
+        // The signing CA has the root's expiry, because the root signs leaf certificates itself.
         ("mesh.active-signing-ca.expiry", mesh_root_ms),
     ];
     let gauges = expiries.into_iter().filter_map(|(name, until_ms)| Some(gauge(name, until_ms?)));

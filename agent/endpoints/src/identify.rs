@@ -55,7 +55,8 @@ pub(super) async fn resolve_token_for_member_handler(
     resolve_token_on_server(api, request, route).await
 }
 
-/// Resolves the token of a request on a server. A request for another datacenter is authorized there.
+/// Resolves the token of a request on a server. Skips a request for another datacenter, because that datacenter
+/// authorizes it.
 pub(super) async fn resolve_token_on_server(
     api: &ServerApi,
     request: &mut Request,
@@ -72,7 +73,7 @@ pub(super) async fn resolve_token_on_server(
         return Ok(());
     }
     if request.path.starts_with("/v1/status/") {
-        // Health probes need no permission and must not wait for the primary datacenter.
+        // Skip the token lookup, because health probes need no permission and must not wait for the primary datacenter.
         return apply_token_permissions(request, route, Err(UnknownToken));
     }
     let is_required = route.right != RoutePermission::Nothing;
@@ -124,11 +125,11 @@ async fn resolve(
     let mut found = api.access.resolve(&api.store, token).await;
     api.metrics.record_duration(Timer::ResolveToken, started.elapsed().as_secs_f64() * 1000.0);
     if found.is_err() && retry {
-        // The token may be newer than this server's state.
+        // Catch up and look again, because the token may be newer than this server's state.
         Box::pin(barrier(api, Consistency::Default)).await?;
         if token == api.access.settings.first_secret.0 {
             // Right after the first election, the configured bootstrap token may not exist yet, so create it now.
-            Box::pin(super::acl::create_configured_token(api)).await?;
+            Box::pin(super::acl::create_initial_management_token(api)).await?;
         }
         found = api.access.resolve_cached(&api.store, token);
     }
@@ -138,7 +139,7 @@ async fn resolve(
 fn reject_unresolved_token(api: &ServerApi, found: &Result<TokenPermissions, UnknownToken>) -> Result<(), ApiError> {
     let is_unresolved = matches!(found, Ok(Some(token)) if token.is_unresolved());
     if is_unresolved {
-        // Return an error, because a filtered list would look as if every service were gone.
+        // Fail the request. Otherwise ACL filtering would empty a list, which would look as if every service were gone.
         let primary = &api.access.settings.primary;
         let why = format!(
             "{PERMISSION_DENIED_MESSAGE}: {UNRESOLVED_TOKEN_MESSAGE} while primary datacenter {primary} is unreachable"
@@ -166,8 +167,9 @@ fn apply_token_permissions(
     if is_accepted { Ok(()) } else { Err(request.permission_error()) }
 }
 
-/// Whether a read must be authorized again before it returns: true for a blocking read, and for a read with `since`. A
-/// response with old permissions and a newer index would hide newly readable records from all later requests.
+/// Whether a read must be authorized again before it returns: true for a blocking read, and for a read with `since`.
+/// Without the second authorization, a response could be filtered by old permissions but carry a newer index. Later
+/// requests that start from that index would then miss the records that became readable.
 pub(super) fn needs_reauthorization(request: &Request) -> bool {
     request.method == Method::GET
         && (request.has_parameter("since") || BLOCKING_PARAMETERS.iter().any(|name| request.has_parameter(name)))
@@ -186,7 +188,8 @@ pub(super) async fn run_blocking_on_server(
         result = handler(api, request) => Some(result),
         () = permissions_changed(api, &request.authorizer) => None,
     };
-    // The permissions can change again during the repeated read, which waits for this server to catch up.
+    // Loop, because the handler must run again after a permission change. The rerun waits for this server to catch up,
+    // and the permissions can change again during that wait.
     loop {
         Box::pin(resolve_token_on_server(api, request, route)).await?;
         if let Some(result) = result.filter(|_| permissions_fingerprint(&request.authorizer) == before) {

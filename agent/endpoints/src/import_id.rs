@@ -4,8 +4,8 @@ use agent_compat::go::uuid_error;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request};
 
-/// Returns the ID in `?import-id=`, if any. Choosing an ID needs `acl:write`, because the ID of a deleted record may
-/// still be referenced.
+/// Returns the ID in `?import-id=`, if any. Choosing an ID needs `acl:write`, because the caller could pick the ID of a
+/// deleted record that is still referenced.
 pub(super) fn import_id(request: &Request) -> Result<Option<String>, ApiError> {
     let Some(id) = request.parameter("import-id") else { return Ok(None) };
     request.require(Access::Write, Resource::Acl)?;

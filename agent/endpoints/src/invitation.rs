@@ -56,7 +56,8 @@ fn bad_invitation_request(cause: impl Display) -> ApiError {
     ApiError::bad_request(format!("Bad request: {cause}"))
 }
 
-/// Decodes a request, and its field `Clients`, which [`InvitationRequest`] cannot gain.
+/// Decodes an invitation request. Returns the `Clients` field separately, because that field cannot be added to
+/// [`InvitationRequest`].
 fn decode_request(body: &[u8]) -> serde_json::Result<(InvitationRequest, u32)> {
     let mut fields: Map<String, Value> = if body.is_empty() { Map::new() } else { serde_json::from_slice(body)? };
     let clients = fields.remove("Clients").map(serde_json::from_value).transpose()?;
@@ -74,7 +75,7 @@ async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError
     let is_for_datacenter = wanted.wan || wanted.site;
     if wanted.server || is_for_datacenter {
         // These invitations require `acl:write` because they give access to data. A server holds every token, another
-        // datacenter sees the tokens that are sent to it, and site policies apply to a site.
+        // datacenter sees the tokens that are sent to it, and a site gets the access that the site policies grant.
         request.require(Access::Write, Resource::Acl)?;
     }
     let ttl = invitation_options(&wanted, clients).validate().map_err(bad_invitation_request)?;
@@ -156,7 +157,8 @@ async fn store(
     };
     stored.check().map_err(bad_invitation_request)?;
     if clients > 0 {
-        // Without a leader, the barrier fails, whereas the feature level would be awaited without a timeout.
+        // Run the barrier first, because the barrier fails if there is no leader, whereas `try_reach_level` would wait
+        // without a timeout.
         api.server().barrier().await?;
         let reached = api.levels.try_reach_level(SAFE_ROLLOUTS).await;
         reached.map_err(|outdated| {

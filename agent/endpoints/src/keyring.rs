@@ -44,7 +44,7 @@ fn authorize(request: &Request, access: Access, refusal: &str) -> Result<(), Api
 
 async fn list(api: &Api, request: &Request) -> Result<Response, ApiError> {
     authorize(request, Access::Read, "Reading keyring denied by ACLs")?;
-    check_parameters(request)?;
+    validate_and_parse_local_only(request)?;
     let report = api.gossip.run_keyring_operation(KeyOperation::List).await?;
     require_all_members_succeeded(api, &report)?;
     let view = KeyringView {
@@ -83,7 +83,7 @@ async fn change_keyring(
     authorize(request, Access::Write, "Modifying keyring denied due to ACLs")?;
     let body = parse_first_json_value(&request.body)
         .map_err(|reason| ApiError::bad_request(format!("Bad request: Request decode failed: {reason}")))?;
-    if check_parameters(request)? {
+    if validate_and_parse_local_only(request)? {
         let text = "Bad request: Invalid use of local-only: local-only can only be set for list requests";
         return Err(ApiError::bad_request(text));
     }
@@ -99,7 +99,7 @@ async fn change_keyring(
 
 /// Validates `relay-factor` and `local-only`, and returns whether `local-only` is set. Neither parameter has an effect,
 /// because responses need no relays and there is no WAN pool.
-fn check_parameters(request: &Request) -> Result<bool, ApiError> {
+fn validate_and_parse_local_only(request: &Request) -> Result<bool, ApiError> {
     if let Some(text) = request.parameter("relay-factor").filter(|text| !text.is_empty()) {
         let invalid = |reason: String| ApiError::bad_request(format!("Bad request: {reason}"));
         let factor = go::atoi(text).map_err(|error| invalid(format!("Error parsing relay factor: {error}")))?;

@@ -1,10 +1,10 @@
 //! `/v1/kv`: reads, writes and deletes keys.
 //!
-//! The handlers turn parameters into commands and encode records as Consul's JSON without copying them. Writes also
-//! reject invalid read parameters.
+//! The handlers turn parameters into commands, and encode records in Consul's JSON format without copying the records.
+//! A write request is also rejected if it has an invalid read parameter.
 //!
-//! Keys are stored as written, including empty segments (`//config/app`). Consul redirects such a read to the
-//! normalized key, so a read that finds nothing falls back to that key: see `KeyLookupNames`.
+//! Keys are stored as written, including empty segments (`//config/app`). Consul redirects a read of such a key to the
+//! normalized key. For compatibility, a read that finds nothing falls back to the normalized key: see `KeyLookupNames`.
 
 mod list;
 
@@ -75,7 +75,8 @@ fn encode(entries: &[impl AsRef<KvEntry>], pretty: bool) -> Vec<u8> {
         let views: Vec<KvView<'_>> = entries.iter().map(|entry| KvView::new(entry.as_ref())).collect();
         return json::encode(&views, pretty);
     }
-    // Field names and numbers take about 120 bytes, and base64 takes 4 bytes for every 3.
+    // Estimate the size of an entry. Field names and numbers take about 120 bytes, and base64 encodes every 3 bytes of
+    // the value as 4 bytes.
     let room = |entry: &KvEntry| 160 + entry.key.len() + entry.session.len() + entry.value.len() / 3 * 4;
     let mut out = String::with_capacity(2 + entries.iter().map(|entry| room(entry.as_ref())).sum::<usize>());
     let mut separator = '[';
@@ -161,14 +162,16 @@ impl<'a> KeyLookupNames<'a> {
 
 async fn get(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
-    // Boxed, so that the futures of the many single-key blocking queries stay small.
+    // Box the list queries, so that this function's future stays small for the many blocking queries that read a single
+    // key.
     if request.has_parameter("keys") {
         return Box::pin(list_keys_under_prefix(api, request, &options)).await;
     }
     if request.has_parameter("recurse") {
         return Box::pin(list_entries_under_prefix(api, request, &options)).await;
     }
-    // A single key is not filtered by ACLs, and clients use its index for check-and-set.
+    // Do not raise the index after a permission change: a single key is not filtered by ACLs, and clients use its index
+    // for check-and-set.
     let options = ReadOptions { index_min: 0, ..options };
     let names = KeyLookupNames::new(required_key(request)?, |key| request.require(Access::Read, Resource::Key(key)))?;
     let (is_raw, pretty) = (request.has_parameter("raw"), api.limits.pretty || request.has_parameter("pretty"));
@@ -199,9 +202,9 @@ fn require_list_permission(api: &ServerApi, request: &Request, prefix: &str) -> 
 /// The body that [`list_changes_since_index`] returns when nothing changed.
 pub(super) const NO_CHANGES_BODY: &[u8] = br#"{"Reset":false,"Deleted":[],"Changed":[]}"#;
 
-/// Returns the `Changed` and `Deleted` keys under a prefix since an index, for streams. With `Reset`, the response
-/// lists all keys. The response has the index of the whole state, so that a subscriber to an idle prefix does not fall
-/// behind. The body is encoded once and shared.
+/// Returns the keys under a prefix that were changed or deleted since an index. Event streams use this query. If the
+/// response sets `Reset`, it lists all keys. The response carries the index of the whole state, so that a subscriber to
+/// an idle prefix does not fall behind. The body is encoded once and shared.
 async fn list_changes_since_index(
     api: &ServerApi,
     request: &Request,
@@ -210,7 +213,7 @@ async fn list_changes_since_index(
 ) -> Result<Response, ApiError> {
     let prefix = request.path_after_pattern();
     require_list_permission(api, request, prefix)?;
-    // After a permission change, unchanged keys may have become readable or hidden.
+    // A permission change forces a reset, because unchanged keys may have become readable or hidden.
     let permissions_changed = since < options.index_min;
     let key = format!("{permissions_changed}{}", local_response_cache_key(request));
     let encode = |state: &State| {
@@ -265,7 +268,7 @@ async fn list_keys_under_prefix(
     let separator = Some(request.parameter("separator").unwrap_or_default());
     let list = KeyList { names: &names, separator, authorizer: &request.authorizer };
     let found = read_list(api, request, options, || names.topics(Topic::KvPrefix), &list).await?;
-    // The root always exists, even when it is empty.
+    // An empty list is a 404, except for the empty prefix, because the root of the KV store always exists.
     let is_missing = lists::is_empty(&found.value) && !names.written.is_empty();
     Ok(if is_missing { found.not_found() } else { found.into_response() })
 }

@@ -1,6 +1,6 @@
-//! The task that saves what DNS needs after a restart without servers.
+//! The task that saves DNS data, so that the agent can answer DNS queries after a restart while no server is reachable.
 //!
-//! Lookups drive the task, so an idle agent sends and writes nothing for it.
+//! DNS lookups trigger the task, so on an idle agent the task sends and writes nothing.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +12,8 @@ use tokio::time::sleep;
 
 use crate::Api;
 
-/// The delay after a lookup, in which the subscription that it has started receives the instances.
+/// The delay between a DNS lookup and saving the data. The lookup starts a subscription, which needs this time to
+/// receive the instances.
 const SUBSCRIPTION_DELAY: Duration = Duration::from_secs(1);
 
 /// The minimum interval between two saves.

@@ -7,8 +7,9 @@
 //! # The path of a request
 //!
 //! 1. [`routes`] finds the endpoint, and applies blocked endpoints, source restrictions and rate limits.
-//! 2. The route's [`routes::ServingLocation`] decides where it is served. A client agent forwards the whole HTTP request to a
-//!    server, and a server forwards it to the leader, another datacenter or a peer, so each handler exists once.
+//! 2. The route's [`routes::ServingLocation`] decides where it is served. A client agent forwards the whole HTTP
+//!    request to a server, and a server forwards it to the leader, another datacenter or a peer, so each handler exists
+//!    once.
 //! 3. The serving agent resolves the token. A peer has no token; the services exported to it set its permissions.
 //! 4. The handler decodes, authorizes, calls an operation and encodes. Rules belong in [`agent_core`], and operations
 //!    in [`agent_cluster`] or [`agent_local`].
@@ -18,8 +19,9 @@
 //!
 //! # Callers inside the agent
 //!
-//! Templates, watches and plugins also run as commands, so they use the API client over [`own_api`]. Sidecar proxies
-//! use the typed [`mesh::AgentSource`]. [`agent_requests`] serves the RPCs of other agents.
+//! Templates, watches and plugins can also run as CLI commands, so they use the API client. Inside the agent, that
+//! client sends its requests through [`own_api`]. Sidecar proxies use the typed [`mesh::AgentSource`].
+//! [`agent_requests`] serves the RPCs of other agents.
 
 pub mod acl;
 mod admission;
@@ -103,7 +105,7 @@ pub async fn handle(api: &Api, mut request: Request) -> Response {
     respond(api, &mut request).await
 }
 
-/// Serves a borrowed request, which keeps the future of a blocking query small.
+/// Serves a request. Borrowing the request keeps the future of a blocking query small.
 pub async fn respond(api: &Api, request: &mut Request) -> Response {
     let Some(id) = RequestId::generate() else { return dispatch_and_finalize(api, request).await };
     let mut response = id.scope(dispatch_and_finalize(api, request)).await;
@@ -120,7 +122,7 @@ pub(crate) fn prepare_for_server<'a>(api: &ClientApi, request: &'a mut Request) 
 async fn dispatch_and_finalize(api: &Api, request: &mut Request) -> Response {
     let started = tokio::time::Instant::now();
     let (mut response, route) = routes::dispatch(api, request).await;
-    ui::scope::hide_secret(request, &mut response);
+    ui::scope::remove_token_secret_for_session(request, &mut response);
     let default_policy = HeaderValue::from_static(acl::default_policy(api));
     response.headers.insert(&names::DEFAULT_ACL_POLICY, default_policy);
     for (name, value) in &api.limits.response_headers {
@@ -128,13 +130,13 @@ async fn dispatch_and_finalize(api: &Api, request: &mut Request) -> Response {
     }
     let ms = started.elapsed().as_secs_f64() * 1000.0;
     api.metrics.record_http_request(&request.method, route, ms);
-    tracing::debug!(method = %request.method, url = %request.redacted_url(), from = %request.peer_label(), latency = %format!("{ms:.3}ms"), "Request finished");
+    tracing::debug!(method = %request.method, url = %request.redacted_url(), from = %request.client_address_label(), latency = %format!("{ms:.3}ms"), "Request finished");
     response
 }
 
 /// Serves a request that another agent has admitted and forwarded.
 ///
-/// Thousands of queries may block here, so each case has a separate future, which keeps the futures small.
+/// Thousands of queries may block here. To keep their futures small, each branch below returns a separate boxed future.
 pub fn respond_to_agent(api: Arc<ServerApi>, mut request: Request) -> BoxFuture<'static, Response> {
     if let Err(error) = api.shedding.admit(&request) {
         return Box::pin(std::future::ready(error.response_closing_connection()));
@@ -147,21 +149,22 @@ pub fn respond_to_agent(api: Arc<ServerApi>, mut request: Request) -> BoxFuture<
     }
     if api.shedding.is_sheddable(&request) {
         return Box::pin(async move {
-            let response = api.shedding.run_sheddable(pin!(routes::dispatch_for_agent(&api, &mut request))).await;
+            let response =
+                api.shedding.run_sheddable(pin!(routes::dispatch_forwarded_request(&api, &mut request))).await;
             log_forwarded_request_finished(&request);
             response
         });
     }
 
     Box::pin(async move {
-        let response = routes::dispatch_for_agent(&api, &mut request).await;
+        let response = routes::dispatch_forwarded_request(&api, &mut request).await;
         log_forwarded_request_finished(&request);
         response
     })
 }
 
 fn log_forwarded_request_finished(request: &Request) {
-    tracing::debug!(method = %request.method, url = %request.redacted_url(), from = %request.peer_label(), agent = request.agent.as_deref(), "Forwarded request finished");
+    tracing::debug!(method = %request.method, url = %request.redacted_url(), from = %request.client_address_label(), agent = request.agent.as_deref(), "Forwarded request finished");
 }
 
 #[cfg(test)]

@@ -57,7 +57,7 @@ pub struct Limits {
     pub ui: Option<Ui>,
     /// Settings that restrict the mesh and peering.
     pub mesh: MeshSwitches,
-    /// Request rate limits, shared by everything that counts against them.
+    /// The request rate limiter, shared by all code that handles rate-limited requests.
     pub rates: Arc<RateLimiter>,
 }
 

@@ -108,7 +108,8 @@ impl OwnApi {
     pub async fn get_as_agent(&self, path_and_query: &str) -> Result<Response, ApiError> {
         let token = self.api.access.token(TokenUse::Agent);
         let response = self.send_as_agent(request(Method::GET, path_and_query, &token, Bytes::new())?).await?;
-        // At the first start, the request may have preceded the node token.
+        // Retry a 403 if there is a newer agent token. When the agent first starts, the request may have been sent
+        // before the node token was available.
         if response.status == StatusCode::FORBIDDEN && self.api.access.has_newer_agent_token(&token).await {
             let token = self.api.access.token(TokenUse::Agent);
             return Box::pin(self.send_as_agent(request(Method::GET, path_and_query, &token, Bytes::new())?)).await;
@@ -132,7 +133,7 @@ impl OwnApi {
             "GET" => self.get(&target, &self.token).await,
             method => {
                 let method = method.parse().map_err(|_| ApiError::bad_request("invalid method"))?;
-                // `allow_write_http_from` does not apply to the agent itself.
+                // Send writes with `send_as_agent`, because `allow_write_http_from` does not apply to the agent itself.
                 let token = match self.token.as_str() {
                     "" => self.api.access.token(TokenUse::Default),
                     token => token.to_owned(),

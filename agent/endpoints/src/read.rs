@@ -4,8 +4,8 @@
 //! result's index passes the client's index or the wait time is over. If the client disconnects, the future and its
 //! subscription are dropped.
 //!
-//! An index above the datacenter's latest index predates a loss of the servers' data. Such a query returns early, and
-//! the smaller index in the response tells the client to start over.
+//! If a client's index is above the datacenter's latest index, the servers have lost data since the client received
+//! that index. The query then returns early, and the smaller index in the response tells the client to start over.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -31,12 +31,12 @@ use super::{AgentApi, ServerApi};
 
 /// The delay before answering a query whose index predates a data loss. A client that never lowers its index is thus
 /// limited to one request per second.
-pub(super) const PRE_DATA_LOSS_INDEX_DELAY: Duration = Duration::from_secs(1);
+pub(super) const INDEX_RESET_RESPONSE_DELAY: Duration = Duration::from_secs(1);
 
 /// How often a query is rechecked while its index is ahead of this server.
 const FUTURE_INDEX_RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How often a blocking query that feeds a view checks that this server still has a leader.
+/// The interval at which a view's blocking query checks that this server still has a leader.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How long a stale read waits for a restarted server to recover the state that it had before the restart.
@@ -60,7 +60,8 @@ pub struct ReadOptions {
     pub consistency: Consistency,
     /// The index that the result must exceed; zero for a non-blocking read.
     pub index: Index,
-    /// The minimum index of the result: the last change to the token's permissions, on which filtered results depend.
+    /// The minimum index of the result. This is the index of the last change to the token's permissions, because
+    /// filtered results depend on those permissions.
     pub index_min: Index,
     /// How long to wait, jitter included.
     pub wait: Duration,
@@ -146,7 +147,8 @@ pub fn parse_wait(api: &AgentApi, request: &Request) -> Result<(Index, Duration)
         // Round up, because zero would select the default.
         Ok(ns) => ns.div_ceil(1_000_000).min(limits.wait_max_ms),
     };
-    // Jitter keeps clients that started together from all returning together. As in Consul, it is up to 1/16.
+    // Jitter keeps clients that started together from all returning together. As in Consul, the jitter is at most 1/16
+    // of the wait time.
     let jitter_ms = if index > 0 { api.env.random.u64() % (wait_ms / 16 + 1) } else { 0 };
     Ok((index, Duration::from_millis(wait_ms + jitter_ms)))
 }
@@ -191,7 +193,7 @@ pub async fn read<T>(
         Consistency::Stale => {
             u64::try_from(api.consensus.last_contact().unwrap_or_default().as_millis()).unwrap_or(u64::MAX)
         }
-        // The leader has just confirmed this read.
+        // Report zero, because the leader has just confirmed this read.
         Consistency::Default | Consistency::Consistent => 0,
     };
     Ok(ReadResult {
@@ -237,8 +239,8 @@ pub fn wait_for_result_index<'a>(
     })
 }
 
-/// Subscribes to `topics`, and returns a future that waits for a newer result. Not an `async fn`, which would store its
-/// arguments twice in each of thousands of futures.
+/// Subscribes to `topics`, and returns a future that waits for a newer result. This is not an `async fn`, because the
+/// future of an `async fn` would store the arguments twice, and there can be thousands of these futures.
 fn wait_for_newer_index<'a, T>(
     api: &'a ServerApi,
     options: &'a ReadOptions,
@@ -296,13 +298,14 @@ async fn index_predates_data_loss(api: &ServerApi, options: &ReadOptions, deadli
     if !has_caught_up(api, options.consistency, deadline).await || !is_client_index_ahead(api, options) {
         return false;
     }
-    tokio::time::sleep_until(deadline.min(Instant::now() + PRE_DATA_LOSS_INDEX_DELAY)).await;
+    tokio::time::sleep_until(deadline.min(Instant::now() + INDEX_RESET_RESPONSE_DELAY)).await;
     // Check again, because a server that has just started may have been replaying its log.
     is_client_index_ahead(api, options)
 }
 
-/// Whether this server has applied every change that a client may have seen. Call after a [`barrier`] in this
-/// consistency mode. A stale read's barrier gives no such guarantee, so this function then consults the leader.
+/// Whether this server has applied every change that a client may have seen. The caller must first run a [`barrier`]
+/// with the same `consistency`. For a stale read, that barrier does not guarantee that the server has caught up, so
+/// this function consults the leader.
 async fn has_caught_up(api: &ServerApi, consistency: Consistency, deadline: Instant) -> bool {
     match consistency {
         Consistency::Default | Consistency::Consistent => true,
@@ -315,7 +318,7 @@ async fn has_caught_up(api: &ServerApi, consistency: Consistency, deadline: Inst
 /// Waits until the local state is fresh enough for `consistency`.
 ///
 /// # Errors
-/// 500 `No cluster leader`.
+/// 500 `No cluster leader` if the read needs a leader and there is none.
 pub async fn barrier(api: &ServerApi, consistency: Consistency) -> Result<(), ApiError> {
     let mode = match consistency {
         Consistency::Stale if !api.store.is_ready() => return Box::pin(catch_up(api)).await,
@@ -368,7 +371,7 @@ impl<T> ReadResult<T> {
     /// Converts the value as [`ReadResult::map`] does, but with a conversion that can fail.
     ///
     /// # Errors
-    /// The conversion's error.
+    /// Returns the error from `change`.
     pub fn try_map<U, E>(self, change: impl FnOnce(T) -> Result<U, E>) -> Result<ReadResult<U>, E> {
         let ReadResult { value, index, known_leader, last_contact_ms, consistency } = self;
         Ok(ReadResult { value: change(value)?, index, known_leader, last_contact_ms, consistency })
@@ -379,7 +382,8 @@ impl<T> ReadResult<T> {
         self.with_headers(Response::json(request, api.limits.pretty, view))
     }
 
-    /// Builds an empty 404 with the read headers, because clients also block on its index.
+    /// Builds an empty 404 response. It includes the read headers, because clients also use the index of a 404 for
+    /// blocking queries.
     pub fn not_found(&self) -> Response {
         self.with_headers(Response::empty(StatusCode::NOT_FOUND))
     }

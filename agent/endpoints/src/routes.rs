@@ -1,8 +1,8 @@
 //! The route table and request dispatch.
 //!
 //! As in Go's router, a pattern that ends in `/` matches every path below it, and the remainder is
-//! [`Request::path_after_pattern`]. The pattern `/` matches only itself. The longest pattern wins. An unsupported method
-//! returns 405 with `Allow`, and `OPTIONS` lists the methods.
+//! [`Request::path_after_pattern`]. The pattern `/` matches only itself. The longest pattern wins. An unsupported
+//! method returns 405 with `Allow`, and `OPTIONS` lists the methods.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -49,13 +49,13 @@ pub type ServerHandler = for<'a> fn(&'a ServerApi, &'a Request) -> HandlerFuture
 /// The body size limit of a route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BodyLimit {
-    /// `limits.kv_max_value_size`.
+    /// The limit is `limits.kv_max_value_size`.
     KvValue,
-    /// `limits.txn_max_req_len`.
+    /// The limit is `limits.txn_max_req_len`.
     Txn,
     /// The limit for a snapshot archive. A large archive is streamed.
     Snapshot,
-    /// [`DEFAULT_BODY_BYTES_MAX`].
+    /// The limit is [`DEFAULT_BODY_BYTES_MAX`].
     Other,
 }
 
@@ -91,8 +91,8 @@ pub enum ServingLocation {
     Leader,
     /// In the datacenter that `?dc=` names, or in the primary datacenter if the record is replicated from there.
     Primary,
-    /// In the datacenter that `?dc=` names, or by the peer that `?peer=` names. Peers may also call the route for
-    /// exported services.
+    /// In the datacenter that `?dc=` names, or by the peer that `?peer=` names. Peers may also call the route to query
+    /// the services that are exported to them.
     Peers,
 }
 
@@ -269,7 +269,7 @@ static TABLE: LazyLock<RouteTable> = LazyLock::new(|| {
     RouteTable { names, exact: exact.into_iter().collect(), prefixes, busy: BUSIEST_PREFIXES.len() }
 });
 
-/// Returns the metric names of routes, indexed by the value that [`dispatch`] returns.
+/// Returns the metric names of the routes. [`dispatch`] returns an index into this list.
 pub fn route_metric_names() -> &'static [&'static str] {
     &TABLE.names
 }
@@ -346,7 +346,7 @@ fn is_source_allowed(api: &Api, request: &Request) -> bool {
 }
 
 /// Serves a forwarded request. The forwarding agent has already applied its source restrictions and blocked endpoints.
-pub(crate) async fn dispatch_for_agent(api: &ServerApi, request: &mut Request) -> Response {
+pub(crate) async fn dispatch_forwarded_request(api: &ServerApi, request: &mut Request) -> Response {
     let Some((pattern, endpoint)) = find(&request.path) else { return Response::empty(StatusCode::NOT_FOUND) };
     request.rest_at = pattern.len();
     let Some(route) = endpoint.routes.iter().find(|route| route.method == request.method) else {
@@ -454,7 +454,7 @@ async fn forward_while_disk_unwritable(
     }
 }
 
-/// Completes a response that another agent may have sent: verifies a snapshot, or translates WAN addresses.
+/// Post-processes a response that may have come from another agent: verifies a snapshot, or translates WAN addresses.
 async fn postprocess_response(
     api: &AgentApi,
     request: &Request,
@@ -503,7 +503,7 @@ async fn answer_at_server(
     if let Some(peer) = named_peer(request).map(str::to_owned) {
         return Box::pin(super::mesh::exported::forward_to_peer(api, request, route, &peer)).await;
     }
-    if let Some(primary) = acl::delegation_target(api, request)? {
+    if let Some(primary) = acl::forwarding_target_datacenter(api, request)? {
         return Box::pin(api.forward_to_datacenter(primary, request)).await;
     }
     if route.reach == ServingLocation::Primary
@@ -552,7 +552,7 @@ pub(super) fn check_route_access<'a>(
         return Ok(None);
     }
     check_namespace(request)?;
-    // Forwarding a request again could create a loop.
+    // Do not forward a request that came from another datacenter, because that could create a loop.
     if elsewhere.is_some() && (route.reach == ServingLocation::Ours || request.is_remote_origin) {
         return Err(no_path_to_datacenter());
     }
@@ -592,7 +592,7 @@ fn finalize_response(request: &Request, answered: Result<Response, ApiError>) ->
             response
         }
         Err(error) => {
-            let (url, from) = (request.redacted_url(), request.peer_label());
+            let (url, from) = (request.redacted_url(), request.client_address_label());
             let message = request.without_secrets(error.to_string());
             if error.status().is_server_error() {
                 tracing::warn!(method = %request.method, url = %url, from = %from, error = %message, "Request error");

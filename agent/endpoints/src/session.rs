@@ -109,7 +109,8 @@ async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError
     Ok(Response::json(request, api.limits.pretty, &SessionCreatedView { id: &id }))
 }
 
-/// Decodes a session without its ID from a request body. The node defaults to `agent`.
+/// Decodes a session from a request body, leaving the session's ID unset. If the body names no node, the `agent`
+/// argument supplies the node name.
 fn decode_session(api: &ServerApi, agent: &str, body: &Value) -> Result<Session, ApiError> {
     let empty = Value::Object(serde_json::Map::new());
     let body = if body.is_null() { &empty } else { body };
@@ -205,7 +206,7 @@ fn decode_lock_delay_ms(fields: &Fields<'_>) -> Result<u64, ApiError> {
         }
         Some(Value::Number(number)) => {
             let number = number.as_i64().unwrap_or_else(|| number.as_f64().map_or(0, |n| n as i64));
-            number.saturating_mul(duration::unit_of_number(number as f64))
+            number.saturating_mul(duration::infer_unit_ns(number as f64))
         }
         Some(Value::Null | Value::Bool(_) | Value::Array(_) | Value::Object(_)) => 0,
     };
@@ -230,7 +231,8 @@ fn parse_ttl_ms(api: &ServerApi, text: &str) -> Result<u64, ApiError> {
 
 async fn destroy(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let id = session_id(request)?;
-    // Skip the Raft write if the session does not exist, because such a request needs no permission.
+    // Skip the Raft write if the session does not exist. Destroying a missing session needs no permission, so any
+    // caller could otherwise cause writes.
     barrier(api, Consistency::Default).await?;
     if api.store.read(|state| state.session(id).value.is_some()) {
         api.write_as(request, Command::SessionDestroy { id: id.to_owned() }).await?;
@@ -300,7 +302,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn node_checks_default_to_serf_health_unless_overridden() {
+    fn the_node_checks_of_a_session_default_to_serf_health_unless_the_request_overrides_them() {
         let cases: [(&str, &[&str]); 9] = [
             ("{}", &[SERF_HEALTH]),
             (r#"{"NodeChecks": ["a"]}"#, &["a"]),
@@ -320,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn service_checks_accept_objects_or_ids() {
+    fn a_service_check_may_be_given_as_an_object_or_as_an_id() {
         let body = json!({"ServiceChecks": [{"ID": "a"}, "b", {"ID": "c", "Namespace": "default"}]});
         let fields = Fields::open_any(&body, Source::Http, "a session").expect("an object");
         assert_eq!(decode_service_checks(&fields).expect("checks"), ["a", "b", "c"]);

@@ -16,7 +16,7 @@ use super::tests::synced_api;
 use super::{Api, handle};
 
 #[tokio::test]
-async fn responses_to_recorded_requests_match_consul() {
+async fn http_responses_match_those_recorded_from_consul() {
     let mut differences = Vec::new();
     for file in cases::case_files("http", "json") {
         let api = synced_api().await;
@@ -74,7 +74,7 @@ async fn a_blocking_query_wakes_only_for_its_own_service() {
 }
 
 #[tokio::test]
-async fn agent_self_has_the_fields_that_clients_rely_on() {
+async fn the_agent_self_endpoint_returns_the_fields_that_clients_rely_on() {
     let api = synced_api().await;
     let response = send(&api, "GET /v1/agent/self", Bytes::new()).await;
     let body: Value = serde_json::from_slice(response.body_bytes()).expect("JSON");
@@ -86,7 +86,7 @@ async fn agent_self_has_the_fields_that_clients_rely_on() {
 }
 
 #[tokio::test]
-async fn metrics_are_served_as_json_and_for_prometheus() {
+async fn metrics_are_served_in_the_json_and_prometheus_formats() {
     let api = synced_api().await;
     send(&api, "PUT /v1/kv/a", Bytes::from_static(b"1")).await;
     let json = send(&api, "GET /v1/agent/metrics", Bytes::new()).await;

@@ -1,9 +1,9 @@
 //! Streams the changes of blocking queries as server-sent events.
 //!
-//! Any blocking query can be streamed with `Accept: text/event-stream` or `?stream`. Each event has the new response
-//! and its position as `id`. A client resumes at any server with `Last-Event-ID`. Intermediate values may be skipped,
-//! but never the latest. `/v1/kv/PREFIX?recurse` sends only the changes (see `kv_changes_since`). `/v1/stream?q=PATH&q=…`
-//! multiplexes queries and names each event after its query.
+//! Any blocking query can be streamed with `Accept: text/event-stream` or `?stream`. Each event contains the new
+//! response, and its `id` is the stream's position. A client resumes at any server with `Last-Event-ID`. The stream may
+//! skip intermediate values, but never the latest value. `/v1/kv/PREFIX?recurse` sends only the changes (see
+//! `kv_changes_since`). `/v1/stream?q=PATH&q=…` multiplexes queries and names each event after its query.
 //!
 //! The stream calls the agent's own API, so tokens, filters and datacenters behave as in any other request.
 
@@ -35,11 +35,11 @@ use shared::StreamEvent;
 /// The maximum number of queries per stream.
 const STREAM_QUERIES_MAX: usize = 64;
 
-/// The wait time of each blocking query. When it expires, a keep-alive event shows proxies that the connection is
-/// alive.
+/// The wait time of each blocking query. When it expires, the stream sends a keep-alive event, so that proxies see that
+/// the connection is alive.
 const BLOCKING_QUERY_WAIT: Duration = Duration::from_secs(25);
 
-/// The backoff after a query that returned immediately without a change, which prevents a busy loop.
+/// The backoff after a query that returned immediately without a change. The backoff prevents a busy loop.
 const UNCHANGED_RESULT_BACKOFF: Duration = Duration::from_secs(1);
 
 /// The number of events buffered per client. Further events wait until the client reads.
@@ -156,7 +156,7 @@ pub(super) async fn serve_stream(api: Arc<Api>, request: &Request, last: &str) -
     });
     response.set_header("content-type", "text/event-stream");
     response.set_header("cache-control", "no-store");
-    // A buffering proxy would wait forever for the response to end.
+    // Disable proxy buffering, because a buffering proxy would wait forever for the response to end.
     response.set_header("x-accel-buffering", "no");
     response
 }

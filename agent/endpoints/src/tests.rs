@@ -41,7 +41,7 @@ use tokio::task::{JoinHandle, JoinSet};
 use super::*;
 
 #[tokio::test]
-async fn a_client_disconnect_cancels_its_blocking_query() {
+async fn a_blocking_query_is_canceled_when_the_client_disconnects() {
     let ApiFixture { api, .. } = unsynced_fixture().await;
     let index = put(&api, "a", "1").await;
     let (mut client, server) = connect(&api).await;
@@ -437,7 +437,7 @@ impl Catalog for NeverSyncingCatalog {
         1
     }
 
-    fn servers_changed<'a>(&'a self, _: &'a mut u64) -> BoxFuture<'a, ()> {
+    fn wait_for_new_server<'a>(&'a self, _: &'a mut u64) -> BoxFuture<'a, ()> {
         Box::pin(std::future::pending())
     }
 }

@@ -34,13 +34,13 @@ async fn a_blocking_query_times_out_with_an_unchanged_index() {
 
     let response = get(Arc::clone(&api), format!("/v1/kv/a?wait=16s&index={index}")).await;
 
-    // Jitter adds up to 1/16, so that blocked clients do not all return together.
+    // Jitter extends the wait by up to 1/16, so that blocked clients do not all return together.
     assert!((16..=17).contains(&started.elapsed().as_secs()));
     assert_eq!(index_of(&response), index);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_tiny_wait_is_honored_and_a_negative_wait_uses_the_default() {
+async fn a_tiny_wait_time_is_honored_and_a_negative_wait_time_falls_back_to_the_default() {
     let ApiFixture { api, .. } = unsynced_fixture().await;
     let index = put(&api, "a", "1").await;
     for (wait, seconds) in [("500us", 0), ("-1s", 300)] {
@@ -132,7 +132,7 @@ const BLOCKING_PATHS: [&str; 12] = [
 ];
 
 #[tokio::test(start_paused = true)]
-async fn a_query_with_an_index_higher_than_the_current_one_returns_within_a_second() {
+async fn a_query_returns_within_a_second_if_its_index_is_ahead_of_the_server() {
     let ApiFixture { api, .. } = unsynced_fixture().await;
     put(&api, "a", "1").await;
     for path in BLOCKING_PATHS {

@@ -1,4 +1,4 @@
-//! WAN federation: its status for operators, and DNS queries of other datacenters.
+//! WAN federation endpoints: the status for operators, and DNS queries that other datacenters forward.
 
 use std::sync::Arc;
 

@@ -67,7 +67,7 @@ pub(super) fn translate(value: &mut Value) {
 fn replace_with_wan_address(record: &mut Map<String, Value>, address: &str, port: &str, tagged: &str) {
     let found = WAN_TAGS.iter().find_map(|tag| record.get(tagged)?.get(*tag)).cloned();
     match found {
-        // A node has no port.
+        // A node's tagged address is a plain string, with no port to replace.
         Some(text @ Value::String(_)) => _ = record.insert(address.to_owned(), text),
         Some(Value::Object(mut wan)) => {
             record.extend(wan.remove("Address").map(|text| (address.to_owned(), text)));

@@ -1,4 +1,4 @@
-//! Writes on behalf of a request: authorized by [`agent_core::acl::effect`], then proposed.
+//! Performs writes on behalf of a request. Each write is authorized by [`agent_core::acl::effect`] and then proposed.
 
 use agent_core::acl::effect::WriteAuthorizer;
 use agent_core::state::{ApplyResult, Command};
@@ -11,10 +11,11 @@ impl ServerApi {
     /// Proposes a change of keys, sessions or the catalog, if the request's token is authorized to make that change.
     ///
     /// # Errors
-    /// 403 if the token is not authorized, or the errors of [`ServerApi::write`].
+    /// Returns 403 if the token is not authorized. Also returns any error from [`ServerApi::write`].
     pub async fn write_as(&self, request: &Request, command: Command) -> Result<ApplyResult, ApiError> {
         if let Some(token) = request.restricting_permissions()? {
-            // A follower that lags behind does not know the current owner of a record. Keys have no owner.
+            // Catch up before authorizing, because a lagging follower may not know the current owner of a record. KV
+            // commands skip this step, because keys have no owner.
             if !matches!(command, Command::Kv(_)) {
                 Box::pin(barrier(self, Consistency::Default)).await?;
             }

@@ -1,8 +1,8 @@
 //! Resolves conflicts between two members that claim the same name or node ID.
 //!
-//! The current holder wins while it is reachable, so a conflict triggers a probe over UDP and TCP. This lets a replaced
-//! or readdressed host take over its old entry immediately. Responses to pending joins are delayed until the probe
-//! ends.
+//! The current holder keeps the name or ID while it is reachable, so a conflict triggers a probe of the holder over UDP
+//! and TCP. If a host was replaced or changed its address, the probe lets that host take over its old entry
+//! immediately. Responses to pending joins are delayed until the probe ends.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,7 +34,7 @@ pub(super) struct IdentityClaim {
     /// The claimant's latest profile.
     claimant: Arc<Profile>,
     incarnation: u64,
-    /// Whether to broadcast the claimant if its claim succeeds.
+    /// Whether to broadcast the claimant's `Alive` message if the claim succeeds.
     spreads: bool,
     /// The claimant's sync requests that await a response.
     waiting: Vec<(RequestId, Snapshot)>,
@@ -49,7 +49,7 @@ pub(super) struct IdentityClaim {
 pub(super) type Claims = BTreeMap<u32, IdentityClaim>;
 
 impl Gossip {
-    /// Returns the member that holds the claimed name or ID, if it can be probed.
+    /// Returns the member that holds the claimed name or ID, if that member can be probed.
     fn member_holding_claimed_identity(&self, conflict: &Conflict, claimant: &Profile) -> Option<Slot> {
         let holder = match conflict {
             Conflict::Name { .. } => self.table.find(&claimant.name),
@@ -161,8 +161,8 @@ impl Gossip {
         self.timers.set(Timer::Claim(seq), now + self.config.timing.probe_timeout);
     }
 
-    /// Handles a UDP ack and returns whether it belongs to a claim. The ack does not prove that the holder is alive. If
-    /// the claimant's host still has the holder's address, the ack comes from the claimant.
+    /// Handles a UDP ack and returns whether it belongs to a claim. The ack does not prove that the holder is alive: it
+    /// may come from the claimant, if the claimant's host still has the holder's address.
     pub(super) fn handle_holder_ack(&mut self, seq: u32) -> bool {
         let claim = self.claims.get_mut(&seq);
         claim.map(|claim| claim.is_answered = true).is_some()
@@ -171,8 +171,8 @@ impl Gossip {
     /// Handles the holder's TCP ack, which carries the responding agent's current profile revision.
     pub(super) fn handle_holder_stream_ack(&mut self, now: Instant, seq: u32, messages: &[Vec<u8>]) {
         let Some(claim) = self.claims.get(&seq) else { return };
-        // If the ack has the claimant's node ID and revision, the holder and the claimant are one agent with two
-        // addresses.
+        // If the holder has the claimant's node ID and the ack has the claimant's revision, then the holder and the
+        // claimant are one agent with two addresses.
         let has_moved =
             self.table.find_by_node_id(claim.claimant.id).is_some_and(|entry| entry.profile.name == claim.holder);
         let is_its_life = |message: &[u8]| {
@@ -199,7 +199,7 @@ impl Gossip {
                 self.record_rejected_member(&claimant.name, claimant.address, conflict);
             }
             for (request, theirs) in waiting {
-                match self.conflict_of_sender(now, &theirs) {
+                match self.find_sender_conflict(now, &theirs) {
                     Some(conflict) => self.refuse_sender(request, &theirs, conflict),
                     None => self.respond_to_state_sync(now, request, theirs),
                 }
@@ -214,8 +214,9 @@ impl Gossip {
         }
     }
 
-    /// Marks an unreachable holder as missing, so that the claimant can take its name or ID. If the claimant supersedes
-    /// the entry under the same name, no `Dead` message is sent: other members would mark the claimant as failed.
+    /// Marks an unreachable holder as missing, so that the claimant can take its name or ID. Sends no `Dead` message if
+    /// the claimant has the same name and supersedes the holder's entry, because other members would then mark the
+    /// claimant as failed.
     fn mark_holder_missing(&mut self, now: Instant, name: &Arc<str>, incarnation: u64, claimant: &Profile) {
         let Some(entry) = self.table.find(name).and_then(|slot| self.table.get_mut(slot)) else { return };
         entry.is_missing = true;
@@ -238,8 +239,9 @@ impl Gossip {
         self.outputs.extend(waiting.map(|(request, _)| Output::Close { request }));
     }
 
-    /// Marks the old name of a renamed member as left. The node ID identifies the member, because each data directory
-    /// has its own ID. If the old name is still alive, the address must match too.
+    /// If a member was renamed, finds the entry with the member's old name and marks that entry as left. The search
+    /// uses the node ID, because each data directory has its own ID. If the old entry is still alive, its address must
+    /// match too.
     pub(super) fn retire_former_name(&mut self, now: Instant, profile: &Profile) {
         let Some(former) = self.table.find_by_node_id(profile.id) else { return };
         let (name, incarnation) = (Arc::clone(&former.profile.name), former.incarnation);

@@ -38,8 +38,8 @@ pub struct Config {
     pub address: SocketAddr,
     /// The local member's tags.
     pub tags: Tags,
-    /// The initial incarnation: the wall clock in milliseconds, so that a restarted agent supersedes its old entry in
-    /// the pool. If the clock moved backward, the cost is one refutation.
+    /// The initial incarnation: the wall-clock time in milliseconds, so that a restarted agent supersedes its old entry
+    /// in the pool. If the clock moved backward, the agent only has to send one refutation.
     pub incarnation: u64,
     /// The pool label, such as `lan.dc1`. Packets with another label are rejected. At most [`LABEL_BYTES_MAX`] bytes.
     pub label: String,
@@ -177,8 +177,8 @@ impl Timing {
     /// The number of times that each member retransmits a broadcast in a pool of size `members`.
     ///
     /// In a pool so small that one round reaches every member, the result is higher than memberlist's count. Such a
-    /// pool has few members to relay a broadcast, so the count applies per recipient rather than in total. Every member
-    /// then receives the broadcast despite packet loss.
+    /// pool has few members to relay a broadcast, so the count applies to each recipient rather than to all recipients
+    /// together. Every member then receives the broadcast despite packet loss.
     pub fn retransmit_limit(&self, members: usize) -> u32 {
         let digits = ((members + 1) as f64).log10().ceil() as u32;
         let others = members.saturating_sub(1);
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn gossip_parameters_scale_with_cluster_size_according_to_the_published_values() {
+    fn gossip_parameters_match_the_published_values_for_each_cluster_size() {
         assert_eq!([5, 8, 9, 99, 100, 1000].map(|members| Timing::LAN.retransmit_limit(members)), [4, 4, 4, 8, 12, 16]);
         assert_eq!([1, 3, 4, 100].map(|members| Timing::LAN.expected_confirmations(members)), [0, 0, 2, 2]);
         let every = [32, 33, 64, 65, 1000].map(|members| Timing::LAN.scaled_state_sync_interval(members).as_secs());
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tiny_pool_retransmits_four_times_per_recipient() {
+    fn the_retransmit_limit_is_four_per_recipient_in_a_tiny_pool() {
         assert_eq!([1, 2, 3, 4].map(|members| Timing::LAN.retransmit_limit(members)), [4, 4, 8, 12]);
     }
 }

@@ -245,7 +245,8 @@ mod tests {
         assert_eq!(near.distance(&over_adjusted).as_micros(), 8_000);
     }
 
-    /// Members on a grid that probe at random converge to nearly the true distances.
+    /// Members are placed on a grid and probe each other at random. Their estimated distances converge to nearly the
+    /// true distances.
     #[test]
     fn estimated_distances_converge_to_the_true_latencies_of_a_simulated_network() {
         let mut rng = StdRng::seed_from_u64(7);

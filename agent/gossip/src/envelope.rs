@@ -4,8 +4,9 @@
 //! 'L'  version  flags  label length  label  [nonce  ciphertext  tag] or [plain body]
 //! ```
 //!
-//! Everything before the nonce is authenticated with the body, so another pool rejects the packet even if that pool
-//! uses the same key. On a stream, each frame has a 4-byte length prefix.
+//! The encryption authenticates both the body and all bytes before the nonce, including the pool label. Another pool
+//! therefore rejects the packet even if that pool uses the same key. On a stream, each frame has a 4-byte length
+//! prefix.
 
 use std::borrow::Cow;
 
@@ -231,7 +232,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn arbitrary_packets_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..200), is_sealed in any::<bool>()) {
+        fn opening_an_arbitrary_packet_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..200), is_sealed in any::<bool>()) {
             let envelope = if is_sealed { encrypted_envelope("l", 1) } else { plain_envelope("l") };
             let _ = envelope.open(&bytes);
             let shaped = [&[MAGIC, VERSION, u8::from(is_sealed), 1, b'l'], &bytes[..]].concat();

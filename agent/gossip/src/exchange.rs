@@ -13,7 +13,7 @@ use rand::RngExt;
 use super::input::{Diagnostic, Event, RequestId, StreamId, Ticket};
 use super::machine::Gossip;
 use super::membership::Conflict;
-use super::probe::STREAM_BROADCASTS_MAX;
+use super::probe::BROADCASTS_PER_STREAM_PROBE_MAX;
 use super::queue::BroadcastSubject;
 use super::table::{Entry, LOCAL_SLOT, State};
 use super::timers::Timer;
@@ -61,7 +61,8 @@ impl Gossip {
         for (number, address) in addresses.into_iter().enumerate() {
             let is_too_many = number >= JOIN_ADDRESSES_MAX || self.joins.len() >= CONCURRENT_JOINS_MAX;
             if address == self.config.address {
-                // Consul counts its own address as contacted, so all agents can share one join list.
+                // As in Consul, the agent counts its own address as contacted, so that all agents can share one join
+                // list.
                 join.contacted += 1;
             } else if is_too_many {
                 join.failures.push((
@@ -136,7 +137,7 @@ impl Gossip {
                     // Include the refutation in case the sender still suspects this member. The refutation may already
                     // have left the broadcast queue.
                     let mut messages: Vec<Vec<u8>> = self.refutation().iter().map(Message::encode).collect();
-                    messages.extend(self.queue.peek(STREAM_BROADCASTS_MAX));
+                    messages.extend(self.queue.peek(BROADCASTS_PER_STREAM_PROBE_MAX));
                     StreamResponse::Ack { messages }
                 })
             }
@@ -168,8 +169,8 @@ impl Gossip {
         let body = match self.envelope.open(bytes) {
             Ok(body) => body.into_owned(),
             Err(refusal) => {
-                // Respond with this pool's label and encryption. That helps a misconfigured peer, and reveals nothing
-                // to an attacker.
+                // Respond with the reason for the rejection, using this pool's label and encryption. The response helps
+                // to diagnose a misconfigured peer and reveals nothing to an attacker.
                 let reason = refusal.to_string();
                 self.record_rejected_packet(from, refusal);
                 return Err(Some(StreamResponse::Refused(reason)));
@@ -186,7 +187,7 @@ impl Gossip {
         if self.is_own_join(&theirs) {
             return self.send_stream_response(request, &StreamResponse::Exchange(theirs));
         }
-        if let Some(conflict) = self.conflict_of_sender(now, &theirs) {
+        if let Some(conflict) = self.find_sender_conflict(now, &theirs) {
             if let Some(theirs) = self.probe_claim_from_request(now, &conflict, request, theirs) {
                 self.refuse_sender(request, &theirs, conflict);
             }
@@ -198,7 +199,7 @@ impl Gossip {
         self.send_stream_response(request, &answer);
     }
 
-    /// Whether this member sent the snapshot to itself, because one of its join addresses leads back to this member.
+    /// Whether this member received its own snapshot, which happens if one of its join addresses leads back to it.
     fn is_own_join(&self, theirs: &Snapshot) -> bool {
         let me = self.me().profile;
         let is_me = |known: &MemberRecord| {
@@ -208,7 +209,7 @@ impl Gossip {
     }
 
     /// Returns the conflict between the sender and a live member, if any.
-    pub(super) fn conflict_of_sender(&mut self, now: Instant, theirs: &Snapshot) -> Option<Conflict> {
+    pub(super) fn find_sender_conflict(&mut self, now: Instant, theirs: &Snapshot) -> Option<Conflict> {
         let sender = &theirs.members.iter().find(|known| known.profile.name == theirs.sender)?.profile;
         if self.is_me(&sender.name) {
             return Some(Conflict::Name { holder: self.config.address });
@@ -281,14 +282,15 @@ impl Gossip {
         self.counters.streams_failed += 1;
         match stream_use {
             StreamPurpose::Join(ticket, address) => self.join_failed(ticket, address, reason.to_owned()),
-            // The next sync picks another member, so there is no retry. A failed member is not expected to respond.
+            // Do not retry, because the next sync picks another member. Report the error only for a live member,
+            // because a failed member is not expected to respond.
             StreamPurpose::Exchange(address) => {
                 if self.table.other_members().any(|(_, entry)| entry.profile.address == address && entry.is_living()) {
                     self.emit_diagnostic_once(Diagnostic::ExchangeFailed { address, reason: reason.to_owned() });
                 }
             }
             StreamPurpose::Holder(seq) => self.holder_stream_failed(seq),
-            // Probes and suspicions have their own timers.
+            // There is nothing to do, because probes and suspicions have their own timers.
             StreamPurpose::Ping(_) | StreamPurpose::Refutation(_) | StreamPurpose::Deliver => {}
         }
     }
@@ -364,7 +366,7 @@ impl Gossip {
         for known in theirs.members {
             self.merge_member_record(now, known, &sender, spreads);
         }
-        // Deliver the oldest event first, in the order they were fired.
+        // Reverse the list, so that the events are delivered in the order in which they were fired.
         theirs.events.into_iter().rev().for_each(|event| self.handle_user_event(now, event));
     }
 
@@ -385,7 +387,8 @@ impl Gossip {
             SyncedMemberState::Alive | SyncedMemberState::Suspect | SyncedMemberState::Leaving => {}
         }
         if !is_known && self.was_pruned(now, &name, time) {
-            // This is a stale record from a peer that missed the prune. A live member would announce itself.
+            // Ignore the record: it is stale and comes from a peer that missed the prune. If the pruned member were
+            // alive, it would announce itself.
             return;
         }
         let revision = profile.revision;

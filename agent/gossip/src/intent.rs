@@ -1,8 +1,8 @@
 //! Graceful leave, force-leave, exclusion and reaping.
 //!
-//! Intents carry a Lamport time, so a stale intent cannot affect a member that has rejoined. Unlike a failed member, a
-//! member that left gets no reconnect attempts. Departed members are reaped after a timeout, or immediately when
-//! pruned.
+//! An intent is a message that announces a join or a leave. Intents carry a Lamport time, so a stale intent cannot
+//! affect a member that has rejoined. The agent tries to reconnect to a failed member, but not to a member that left.
+//! Departed members are reaped after a timeout, or immediately when pruned.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,7 +23,7 @@ use agent_compat::time::Instant;
 const INTENTS_MAX: usize = 1024;
 
 /// How long a pruned name is remembered, so that a peer that missed the prune cannot reintroduce the member.
-const PRUNED_RETENTION: Duration = Duration::from_secs(24 * 3600);
+const PRUNED_NAME_RETENTION: Duration = Duration::from_secs(24 * 3600);
 
 /// The progress of the local member's graceful leave.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,7 +48,7 @@ pub(super) struct Intent {
 pub(super) struct Intents {
     unknown: BTreeMap<Arc<str>, Intent>,
     pruned: BTreeMap<Arc<str>, (LamportTime, Instant)>,
-    /// The lowercase names of [`super::Input::Exclude`].
+    /// The lowercase names that were set with [`super::Input::Exclude`].
     excluded: BTreeSet<String>,
 }
 
@@ -69,7 +69,7 @@ impl Intents {
     }
 
     fn record_pruned_member(&mut self, now: Instant, name: Arc<str>, time: LamportTime) {
-        self.pruned.retain(|_, (_, at)| now.saturating_since(*at) < PRUNED_RETENTION);
+        self.pruned.retain(|_, (_, at)| now.saturating_since(*at) < PRUNED_NAME_RETENTION);
         if self.pruned.len() < INTENTS_MAX {
             self.pruned.insert(name, (time, now));
         }
@@ -97,7 +97,7 @@ impl Gossip {
         }
         let intent = Message::Intent { name: Arc::clone(&name), time, leaves: true, prune: false };
         let dead = Message::Dead { name: Arc::clone(&name), incarnation, accuser: Arc::clone(&name) };
-        // Datagrams may be lost or blocked, so one member is also notified over a stream and relays the leave.
+        // Datagrams may be lost or blocked, so also notify one member over a stream. That member then relays the leave.
         let listener = self.table.choose_random_members(1, &mut self.rng, |_, entry| entry.state == State::Alive);
         if let Some(to) = listener.first().and_then(|slot| self.address_of(*slot)) {
             let messages = vec![intent.encode(), dead.encode()];
@@ -193,8 +193,8 @@ impl Gossip {
         }
     }
 
-    /// Adds a member that had already failed or left when it was discovered, so that it is listed, retried and reaped
-    /// locally too.
+    /// Adds a member that had already failed or left when it was discovered, so that this agent also lists, retries and
+    /// reaps that member.
     pub(super) fn add_departed_member(
         &mut self,
         now: Instant,
@@ -221,10 +221,10 @@ impl Gossip {
         self.handle_departure(now, slot, has_left);
     }
 
-    /// Whether a member was pruned after the record with this Lamport time was created.
+    /// Whether the member `name` was pruned after the creation of a member record whose Lamport time is `time`.
     pub(super) fn was_pruned(&self, now: Instant, name: &str, time: LamportTime) -> bool {
         let pruned = self.intents.pruned.get(name);
-        pruned.is_some_and(|(at, since)| time <= *at && now.saturating_since(*since) < PRUNED_RETENTION)
+        pruned.is_some_and(|(at, since)| time <= *at && now.saturating_since(*since) < PRUNED_NAME_RETENTION)
     }
 
     /// Removes failed and left members whose retention has expired.

@@ -156,7 +156,7 @@ impl KeyRing {
         Ok(())
     }
 
-    /// Seals `body[start..]` in place with the primary key and appends the tag; `false` when there is no key.
+    /// Encrypts `body[start..]` in place with the primary key and appends the tag. Returns `false` if there is no key.
     pub(super) fn seal(&self, nonce: [u8; NONCE_BYTES], clear: &[u8], start: usize, body: &mut Vec<u8>) -> bool {
         let Some((_, cipher)) = self.keys.first() else { return false };
         let nonce = Nonce::assume_unique_for_key(nonce);
@@ -225,14 +225,15 @@ mod tests {
     }
 
     #[test]
-    fn a_24_byte_key_is_shown_unchanged_but_encrypts_with_a_derived_key() {
+    fn a_24_byte_key_is_reported_unchanged_but_encryption_uses_a_derived_key() {
         let written: Vec<u8> = (0..24).collect();
         let ring = KeyRing::new([Key::new(&written).unwrap()]);
         assert_eq!(ring.primary().map(Key::bytes), Some(&written[..]));
         let mut body = b"text".to_vec();
         assert!(ring.seal([7; NONCE_BYTES], b"label", 0, &mut body));
         assert_eq!(ring.open([7; NONCE_BYTES], b"label", &body).unwrap(), b"text");
-        // The HKDF-SHA256 output was computed independently. Members of every version must derive the same key.
+        // `DERIVED_KEY` is the expected HKDF-SHA256 output, computed independently of this code. All members must
+        // derive the same key, whichever version they run.
         let derived = KeyRing::new([Key::new(&DERIVED_KEY).unwrap()]);
         assert_eq!(derived.open([7; NONCE_BYTES], b"label", &body).unwrap(), b"text");
     }

@@ -24,12 +24,13 @@ const PENDING_QUERIES_MAX: usize = 16;
 const RESENDS_MAX: usize = 64;
 
 /// How far a query may lag behind the newest query, in Lamport time, before it is ignored.
-const QUERY_TIME_WINDOW: u64 = 256;
+const QUERY_LAMPORT_LAG_MAX: u64 = 256;
 
 /// The maximum number of received queries remembered for deduplication.
 const RECEIVED_QUERIES_MAX: usize = 1024;
 
-/// The query timeout is this many gossip rounds times the number of digits in the pool size, as in Serf.
+/// The base timeout of a query, in gossip rounds. As in Serf, it is multiplied by the number of digits in the pool
+/// size.
 const QUERY_TIMEOUT_ROUNDS: u32 = 16;
 
 /// The keyring queries sent and received.
@@ -85,7 +86,7 @@ impl Gossip {
     pub(super) fn handle_key_query(&mut self, now: Instant, query: KeyQuery) {
         let queries = &mut self.key_queries;
         queries.clock.witness(query.time);
-        queries.oldest = queries.oldest.max(LamportTime(queries.clock.time().0.saturating_sub(QUERY_TIME_WINDOW)));
+        queries.oldest = queries.oldest.max(LamportTime(queries.clock.time().0.saturating_sub(QUERY_LAMPORT_LAG_MAX)));
         let turn = (query.time, query.id);
         let is_current = query.time >= queries.oldest && query.time <= queries.clock.time();
         let heard = queries.heard.get(&turn).cloned();
@@ -108,7 +109,7 @@ impl Gossip {
         } else if query.again {
             self.send_over_stream(query.answer_to, &Message::KeyAnswer(answer));
         } else {
-            self.send_or_stream(query.answer_to, Message::KeyAnswer(answer));
+            self.send_as_datagram_or_stream(query.answer_to, Message::KeyAnswer(answer));
         }
     }
 

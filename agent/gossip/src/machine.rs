@@ -43,7 +43,7 @@ pub(super) const STREAMS_MAX: usize = 256;
 /// The maximum number of peers saved for the next start.
 const RECENT_PEERS_MAX: usize = 256;
 
-/// The delay past a deadline beyond which a late call from the driver counts as a local stall.
+/// A call from the driver counts as a local stall if it comes at least this long after the deadline.
 const STALL_THRESHOLD: Duration = Duration::from_secs(1);
 
 /// One member's view of a gossip pool.
@@ -154,7 +154,7 @@ impl Gossip {
     /// Handles one input, runs the expired timers, and returns the actions for the driver, in order.
     pub fn step(&mut self, now: Instant, input: Input) -> Vec<Output> {
         if self.leaving == LeaveState::Done {
-            return self.refuse_after_leaving(input);
+            return self.handle_input_after_leaving(input);
         }
         self.compensate_for_stall(now);
         match input {
@@ -179,7 +179,8 @@ impl Gossip {
         std::mem::take(&mut self.outputs)
     }
 
-    /// Returns the latest time at which to call [`Gossip::step`] again, and the reason. `None` for a lone member.
+    /// Returns the latest time at which to call [`Gossip::step`] again, and the reason for that deadline. Returns
+    /// `None` if no timer is pending, as for a member that knows no other members.
     pub fn deadline(&self) -> Option<(Instant, &'static str)> {
         self.timers.next_deadline()
     }
@@ -301,8 +302,8 @@ impl Gossip {
         }
     }
 
-    /// Compensates for a local stall, which must not count against other members: cancels the probe and extends
-    /// suspicions by the delay.
+    /// Compensates for a local stall, so that other members are not marked as failed because of it. Cancels the probe
+    /// in flight, and extends each suspicion by the length of the stall.
     fn compensate_for_stall(&mut self, now: Instant) {
         let Some((due, _)) = self.timers.next_deadline() else { return };
         let late = now.saturating_since(due);
@@ -368,8 +369,8 @@ impl Gossip {
         self.emit_diagnostic_once(note);
     }
 
-    /// Handles one message. `from` is `None` if the message arrived over a stream, in which case a message that needs a
-    /// datagram response is skipped. Unknown messages are skipped too.
+    /// Handles one message. `from` is `None` if the message arrived over a stream. In that case, the message is skipped
+    /// if it needs a datagram response. Unknown messages are always skipped.
     pub(super) fn receive(&mut self, now: Instant, from: Option<SocketAddr>, bytes: &[u8]) {
         let Some(message) = Message::decode(bytes) else {
             self.counters.messages_skipped += 1;
@@ -460,7 +461,7 @@ impl Gossip {
     }
 
     /// Sends a message in a datagram, or over a stream if it is too large.
-    pub(super) fn send_or_stream(&mut self, to: SocketAddr, message: Message) {
+    pub(super) fn send_as_datagram_or_stream(&mut self, to: SocketAddr, message: Message) {
         let bytes = message.encode();
         if self.envelope.overhead() + wire::LENGTH_BYTES + bytes.len() <= DATAGRAM_BYTES_MAX {
             self.send(to, &[message]);
@@ -534,7 +535,7 @@ impl Gossip {
     }
 
     fn fire_user_event(&mut self, now: Instant, fired: BoundedEvent) {
-        // Drop an oversized event silently. The daemon reports the error to the client.
+        // Drop an oversized event silently, because the daemon reports the error to the client.
         if fired.is_within(self.config.event_bytes_max.min(super::config::EVENT_BYTES_CONFIGURABLE_MAX)) {
             let event = self.events.assign_lamport_time(fired);
             self.handle_user_event(now, event);
@@ -550,7 +551,7 @@ impl Gossip {
         }
     }
 
-    fn refuse_after_leaving(&mut self, input: Input) -> Vec<Output> {
+    fn handle_input_after_leaving(&mut self, input: Input) -> Vec<Output> {
         match input {
             Input::StreamRequest { request, .. } => vec![Output::Close { request }],
             Input::Leave => vec![Output::Event(Event::LeftPool)],

@@ -1,6 +1,6 @@
 //! The public view of a pool member: name, node ID, tags and status.
 //!
-//! Status changes are in `table` and `membership`.
+//! The `table` and `membership` modules implement status changes.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -17,8 +17,8 @@ use super::timers::Timer;
 use super::wire::{MEMBERS_MAX, Message};
 use agent_compat::time::Instant;
 
-/// The maximum amount by which one message may advance an incarnation: about a century in milliseconds. After a larger
-/// jump, a member might run out of higher incarnations for its refutations.
+/// The maximum amount by which one message may advance an incarnation: about a century in milliseconds. A larger jump
+/// could leave a member with no higher incarnation to use in a refutation.
 const INCARNATION_JUMP_MAX: u64 = 1 << 42;
 
 /// The reason a member is rejected.
@@ -57,7 +57,8 @@ impl Gossip {
             let is_memory =
                 |entry: &Entry| incarnation <= entry.incarnation && profile.revision <= entry.profile.revision;
             if known.is_some_and(is_memory) || self.is_former_name(profile) {
-                // This is a stale record of the member's old address, its old name, or the name's previous holder.
+                // Ignore this stale profile. It describes the member's old address, the member's old name, or a
+                // previous holder of the name.
                 return;
             }
             self.retire_former_name(now, profile);
@@ -106,7 +107,8 @@ impl Gossip {
             return;
         }
         let fresh = profile.filter(|profile| profile.revision == revision && revision > entry.profile.revision);
-        // A moved member's refutation may arrive before its new address does.
+        // If the member is marked as missing, accept its new profile even at the same incarnation. When a member
+        // changes its address, its refutation may arrive before the profile with the new address.
         let is_found = entry.is_missing && fresh.is_some() && incarnation == entry.incarnation;
         let is_newer = incarnation > entry.incarnation || is_found;
         if !is_newer && (fresh.is_none() || !entry.is_living()) {
@@ -140,7 +142,13 @@ impl Gossip {
 
     /// Returns the live member that an accusation targets, or `None` if the accusation's incarnation is stale or
     /// implausible. If the target is the local member, refutes the accusation.
-    fn accused_member(&mut self, now: Instant, name: &str, incarnation: u64, accuser: &Arc<str>) -> Option<Slot> {
+    fn refute_or_find_accused(
+        &mut self,
+        now: Instant,
+        name: &str,
+        incarnation: u64,
+        accuser: &Arc<str>,
+    ) -> Option<Slot> {
         if self.is_me(name) {
             self.refute(now, incarnation, accuser);
             return None;
@@ -153,7 +161,7 @@ impl Gossip {
 
     /// Handles a `Suspect` message.
     pub(super) fn handle_suspect(&mut self, now: Instant, name: &str, incarnation: u64, accuser: &Arc<str>) {
-        let Some(slot) = self.accused_member(now, name, incarnation, accuser) else { return };
+        let Some(slot) = self.refute_or_find_accused(now, name, incarnation, accuser) else { return };
         let Some(entry) = self.table.get_mut(slot) else { return };
         if let Some(suspicion) = &mut entry.suspicion {
             if suspicion.confirm(accuser) {
@@ -176,8 +184,8 @@ impl Gossip {
         self.counters.suspicions += 1;
         self.emit_diagnostic(Diagnostic::Suspected { name: name.to_owned() });
         self.broadcast_suspicion(now, slot, accuser);
-        // The accuser requests a refutation. In a tiny pool every member requests one, since each member declares the
-        // failure without confirmations.
+        // Request a refutation from the suspected member if the local member is the accuser. In a tiny pool, every
+        // member makes this request, because each member declares the failure without waiting for confirmations.
         if self.is_me(accuser) || confirmations == 0 {
             self.request_refutation(slot, deadline.saturating_since(now));
         }
@@ -193,7 +201,7 @@ impl Gossip {
 
     /// Handles a `Dead` message. The named member has failed, or has left if the accuser is that member itself.
     pub(super) fn handle_dead(&mut self, now: Instant, name: &Arc<str>, incarnation: u64, accuser: &Arc<str>) {
-        let Some(slot) = self.accused_member(now, name, incarnation, accuser) else { return };
+        let Some(slot) = self.refute_or_find_accused(now, name, incarnation, accuser) else { return };
         let Some(entry) = self.table.get_mut(slot) else { return };
         let leaves = name == accuser || entry.leaving;
         entry.incarnation = incarnation;
@@ -215,7 +223,8 @@ impl Gossip {
             (Event::MemberFailed, self.config.reconnect_timeout)
         };
         self.emit_member_event(slot, event);
-        // The member may have departed long before it was discovered here.
+        // Measure the retention from the departure time, because the member may have departed long before this agent
+        // discovered it.
         let since = self.table.get(slot).map_or(now, |entry| entry.since);
         self.timers.set_no_later(Timer::Reap, (since + wait).max(now));
     }
@@ -251,8 +260,8 @@ impl Gossip {
 
     fn handle_own_alive(&mut self, now: Instant, incarnation: u64, profile: Option<&Profile>) {
         let me = self.table.me();
-        // A profile with a different node ID at the local address describes this node before it lost its data
-        // directory.
+        // A profile with a different node ID at the local address is not a conflict: it describes this node before the
+        // node lost its data directory.
         let is_other = |theirs: &&Profile| theirs.id != me.profile.id && theirs.address != me.profile.address;
         if let Some(theirs) = profile.filter(is_other) {
             // A profile with a lower incarnation describes a previous holder of the name, so it is not a conflict.
@@ -262,7 +271,8 @@ impl Gossip {
             }
             return;
         }
-        // The pool remembers a higher incarnation from before a restart, because the clock has moved backward.
+        // If the clock has moved backward, the pool may remember a higher incarnation from before a restart. Refute
+        // that incarnation.
         if incarnation > me.incarnation {
             let name = self.my_name();
             self.refute(now, incarnation, &name);
@@ -292,7 +302,8 @@ impl Gossip {
         let is_of_earlier_life = incarnation > me.incarnation;
         me.incarnation = incarnation.saturating_add(1);
         if is_of_earlier_life {
-            // Other members also hold the profile from before the restart, which the current profile must supersede.
+            // Raise the profile's revision too, so that it supersedes the profile that other members stored before this
+            // agent restarted.
             let profile = Profile { revision: me.incarnation, ..(*me.profile).clone() };
             self.table.set_profile(LOCAL_SLOT, Arc::new(profile));
         }
@@ -322,9 +333,10 @@ impl Gossip {
         }
     }
 
-    /// Whether the node with `profile` may take over the name of `known`. A node at the same address may always do so,
-    /// whatever its node ID. A node with the same ID may do so unless it is still alive at its old address. Any other
-    /// node must wait until the holder has left, has been failed for long enough, or has missed a probe.
+    /// Whether the node with `profile` may take over the name of `known`, the current holder. A node at the same
+    /// address may always do so, whatever its node ID. A node with the same ID may do so unless it is still alive at
+    /// its old address. Any other node must wait until the holder has left, has been in the failed state for long
+    /// enough, or has missed a probe.
     fn can_take_over_name(&self, now: Instant, known: &Entry, profile: &Profile) -> bool {
         let is_same = known.profile.id == profile.id;
         if known.profile.address == profile.address {

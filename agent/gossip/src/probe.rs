@@ -1,9 +1,10 @@
 //! Failure detection probes.
 //!
-//! One member is probed per interval, first by datagram. On a timeout, 3 other members probe it indirectly and a stream
-//! is opened, so a member with blocked UDP stays alive. A suspected member is notified in the probe (Lifeguard's buddy
-//! system) and over a stream whose timeout is the suspicion timeout. Indirect probers send a nack if they get no
-//! response, which distinguishes a local network fault from a failed target.
+//! One member is probed per interval, first by datagram. On a timeout, 3 other members probe the target indirectly, and
+//! this member probes it over a stream, so that a member with blocked UDP is not marked as failed. A suspected member
+//! is told of the suspicion both in the probe (Lifeguard's buddy system) and over a stream whose timeout is the
+//! suspicion timeout. Indirect probers send a nack if they get no response. The nack lets this member distinguish a
+//! failed target from a fault in its own network.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -21,12 +22,12 @@ use agent_compat::time::Instant;
 /// The maximum number of concurrent indirect probes on behalf of other members.
 const RELAYED_PROBES_MAX: usize = 1024;
 
-/// The threshold for treating UDP as blocked rather than lossy: this many consecutive probes were acknowledged only
-/// over a stream.
-const UDP_BLOCKED_AFTER_PROBES: u8 = 2;
+/// UDP is treated as blocked, rather than lossy, after this many consecutive probes were acknowledged only over a
+/// stream.
+const UDP_BLOCKED_PROBE_THRESHOLD: u8 = 2;
 
 /// The maximum number of broadcasts piggybacked on a stream probe.
-pub(super) const STREAM_BROADCASTS_MAX: usize = 64;
+pub(super) const BROADCASTS_PER_STREAM_PROBE_MAX: usize = 64;
 
 /// The probe in flight.
 #[derive(Debug)]
@@ -85,7 +86,7 @@ impl Gossip {
         let mut messages: Vec<Vec<u8>> = suspect_message(entry).iter().map(Message::encode).collect();
         let wanted = self.config.timing.indirect_probes;
         let helpers = self.table.choose_random_members(wanted, &mut self.rng, |candidate, entry| {
-            candidate != slot && entry.state == State::Alive && entry.by_stream < UDP_BLOCKED_AFTER_PROBES
+            candidate != slot && entry.state == State::Alive && entry.by_stream < UDP_BLOCKED_PROBE_THRESHOLD
         });
         for helper in &helpers {
             if let Some(to) = self.address_of(*helper) {
@@ -96,13 +97,13 @@ impl Gossip {
             probe.is_indirect = true;
             probe.helpers = helpers.len() as u32;
         }
-        messages.extend(self.queue.peek(STREAM_BROADCASTS_MAX));
+        messages.extend(self.queue.peek(BROADCASTS_PER_STREAM_PROBE_MAX));
         let request = Request::Ping { target, source: self.my_name(), messages };
         self.open_stream(to, StreamPurpose::Ping(seq), &request);
     }
 
-    /// Notifies a suspected member over a stream, so that it can refute. On a lossy network, gossip may drop the
-    /// suspicion or the refutation. A stream retransmits for as long as the suspicion lasts.
+    /// Notifies a suspected member over a stream, so that it can refute the suspicion. On a lossy network, gossip may
+    /// drop the suspicion or the refutation, whereas a stream keeps retransmitting for as long as the suspicion lasts.
     pub(super) fn request_refutation(&mut self, slot: Slot, wait: Duration) {
         let Some(entry) = self.table.get(slot) else { return };
         let (target, to) = (Arc::clone(&entry.profile.name), entry.profile.address);
@@ -190,7 +191,8 @@ impl Gossip {
             return self.handle_stream_only_ack(probe.slot);
         }
         self.counters.probes_failed += 1;
-        // A nack from a helper shows that the local network works.
+        // Worsen the local health score by the number of indirect probers that sent no nack, or by 1 if there were no
+        // indirect probers. A nack shows that the local network works.
         let silent = probe.helpers.saturating_sub(probe.nacks);
         self.awareness.worsen(if probe.helpers == 0 { 1 } else { silent });
         let Some(entry) = self.table.get(probe.slot) else { return };
@@ -205,7 +207,7 @@ impl Gossip {
         self.counters.probes_by_stream += 1;
         let Some(entry) = self.table.get_mut(slot) else { return };
         entry.by_stream = entry.by_stream.saturating_add(1);
-        if entry.by_stream == UDP_BLOCKED_AFTER_PROBES {
+        if entry.by_stream == UDP_BLOCKED_PROBE_THRESHOLD {
             let (name, address) = (entry.profile.name.to_string(), entry.profile.address);
             self.emit_diagnostic(Diagnostic::DatagramsBlocked { name, address });
         }
@@ -214,7 +216,7 @@ impl Gossip {
     /// The names of the live members whose recent probes succeeded only over TCP.
     pub fn udp_blocked_members(&self) -> Vec<String> {
         let blocked =
-            self.table.iter().filter(|entry| entry.is_living() && entry.by_stream >= UDP_BLOCKED_AFTER_PROBES);
+            self.table.iter().filter(|entry| entry.is_living() && entry.by_stream >= UDP_BLOCKED_PROBE_THRESHOLD);
         blocked.map(|entry| entry.profile.name.to_string()).collect()
     }
 

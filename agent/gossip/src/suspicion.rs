@@ -30,7 +30,7 @@ impl Suspicion {
         &self.first
     }
 
-    /// Records a confirmation. Returns whether the accuser is new and shortened the timeout.
+    /// Records a confirmation. Returns `true` if the accuser is new and the confirmation shortened the timeout.
     pub(super) fn confirm(&mut self, accuser: &Arc<str>) -> bool {
         self.confirmations() < self.wanted && self.accusers.insert(Arc::clone(accuser))
     }

@@ -1,7 +1,7 @@
 //! The member table: lookup by name and ID, random selection, and probe order.
 //!
 //! Probes go round robin over a shuffled list, which bounds the time until every member is probed (SWIM, section 4.3).
-//! An entry keeps its slot until it is removed. Status changes are in `membership`.
+//! An entry stays in the same slot until it is removed. The `membership` module implements status changes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -86,8 +86,8 @@ impl Entry {
 pub(super) struct Table {
     slots: Vec<Option<Entry>>,
     free: Vec<Slot>,
-    /// The slots, sorted by name hash. A lookup thus avoids reading unrelated entries, which would miss the CPU cache
-    /// in a large pool.
+    /// The slots, sorted by name hash. This index lets a lookup avoid reading unrelated entries, which would cause CPU
+    /// cache misses in a large pool.
     by_hash: Vec<(u64, Slot)>,
     by_id: BTreeMap<NodeId, Slot>,
     /// The other members, in probe order.
@@ -219,7 +219,7 @@ impl Table {
 
     /// Returns the next live member to probe.
     pub(super) fn next_to_probe(&mut self, rng: &mut impl Rng) -> Option<Slot> {
-        // Enough iterations for the rest of this round and one full round.
+        // Allow enough iterations to finish the current round and then one full round.
         for _ in 0..=2 * self.order.len() {
             if self.cursor >= self.order.len() {
                 shuffle(&mut self.order, rng);
@@ -324,9 +324,9 @@ mod tests {
     }
 
     #[test]
-    fn every_member_is_probed_once_a_round() {
+    fn every_member_is_probed_once_per_round() {
         let (mut table, mut rng) = table_with_members(50);
-        // The first round is not reshuffled.
+        // Consume the first round, which is not reshuffled.
         assert_eq!((0..50).filter_map(|_| table.next_to_probe(&mut rng)).count(), 50);
         for _ in 0..3 {
             let round: BTreeSet<Slot> = (0..50).filter_map(|_| table.next_to_probe(&mut rng)).collect();

@@ -1,7 +1,7 @@
 //! User events: small messages that every member receives once.
 //!
-//! Handles the size limit, the Lamport clock, deduplication, and the last [`RECENT_EVENTS_MAX`] events for `event list`.
-//! [`machine`](super::machine) broadcasts them.
+//! Handles the size limit, the Lamport clock, deduplication, and the last [`RECENT_EVENTS_MAX`] events for
+//! `event list`. The [`machine`](super::machine) module broadcasts the events.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -20,7 +20,7 @@ pub fn blocking_index_for_event_id(id: u128) -> u64 {
 pub const RECENT_EVENTS_MAX: usize = 256;
 
 /// How far an event may lag behind the newest event, in Lamport time, before it is treated as a duplicate.
-const EVENT_TIME_WINDOW: u64 = 512;
+const EVENT_LAMPORT_LAG_MAX: u64 = 512;
 
 /// The maximum number of events remembered for deduplication.
 const RECEIVED_EVENTS_MAX: usize = 4096;
@@ -96,7 +96,7 @@ impl UserEvents {
     /// Records and returns an event. Returns `None` for a duplicate.
     pub(super) fn record_if_new(&mut self, event: UserEvent) -> Option<Arc<UserEvent>> {
         self.clock.witness(event.time);
-        self.oldest = self.oldest.max(LamportTime(self.clock.time().0.saturating_sub(EVENT_TIME_WINDOW)));
+        self.oldest = self.oldest.max(LamportTime(self.clock.time().0.saturating_sub(EVENT_LAMPORT_LAG_MAX)));
         if event.time < self.oldest || event.time > self.clock.time() {
             return None;
         }

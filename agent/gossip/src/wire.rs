@@ -35,7 +35,8 @@ pub(super) enum Message {
     Ack { seq: u32, coordinate: Option<Coordinate> },
     /// A request to probe `target` on the sender's behalf.
     IndirectPing { seq: u32, target: Arc<str> },
-    /// A report that an indirect probe has had no ack yet. It shows the requester that its own network works.
+    /// A report that an indirect probe has had no ack yet. Receiving this report proves that the requester's own
+    /// network works.
     Nack { seq: u32 },
     /// A member is alive. The profile is included if it is new.
     Alive { name: Arc<str>, incarnation: u64, revision: u64, profile: Option<Arc<Profile>> },

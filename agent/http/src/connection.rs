@@ -33,8 +33,8 @@ pub type ResponseFuture<'a> = Pin<Box<dyn Future<Output = Response<Content>> + S
 /// A request handler.
 pub type Service<'a> = dyn Fn(Request<Incoming>) -> ResponseFuture<'a> + Send + Sync + 'a;
 
-/// Serves a connection, with request heads of up to `head_bytes_max`. Returns the stream after the last response. Also
-/// returns an error unless the client closed the connection normally.
+/// Serves a connection, and limits each request head to `head_bytes_max` bytes. After the last response, returns the
+/// stream and a result. The result is an error unless the connection ended normally.
 pub fn serve<'a>(
     stream: Box<dyn Stream>,
     head_bytes_max: usize,

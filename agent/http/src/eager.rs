@@ -1,7 +1,7 @@
 //! A future that is polled again immediately when it wakes itself.
 //!
-//! hyper passes a request body between the halves of a connection by waking their shared task. Tokio would move that
-//! task to the back of the queue and wake a second worker.
+//! hyper runs both halves of a connection in one task, and wakes that task to pass a request body from one half to the
+//! other. Without this wrapper, Tokio would move the task to the back of the queue and wake a second worker thread.
 
 use std::future::poll_fn;
 use std::pin::Pin;

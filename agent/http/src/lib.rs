@@ -1,10 +1,10 @@
 //! HTTP connections and messages, without endpoints.
 //!
-//! hyper is generic and is compiled in the crate that instantiates it. Fixing its types here lets the shipped binaries
-//! optimize this hot path for speed and other crates for size.
+//! hyper is generic, so its code is compiled in the crate that instantiates it. This crate instantiates it with
+//! concrete types, so that the shipped binaries can optimize this hot path for speed and other crates for size.
 //!
-//! There is no web framework. Consul's router differs from axum's (405 with `Allow`, keys with `//`, raw paths,
-//! `OPTIONS`), and one route table takes less code than the exceptions would.
+//! This crate uses no web framework. Consul's router differs from axum's (405 with `Allow`, keys with `//`, raw paths,
+//! `OPTIONS`), and one route table takes less code than working around those differences would.
 
 mod connection;
 mod content;

@@ -1,9 +1,9 @@
 //! Accepts request lines with bytes that are invalid in a URI: `curl '…/v1/agent/services?filter=Service=="web"'`.
 //!
-//! Consul accepts these bytes, but hyper rejects them or, for `#`, treats the rest as a URL fragment.
-//! [`RequestLineEncoder`] sits between the socket and hyper and percent-encodes the bytes. It does not parse HTTP: it
-//! rewrites only a connection's first line, and the line after a request that had no body. After a body or a pipelined
-//! request, all bytes pass unchanged, because a wrong guess would alter stored data.
+//! Consul accepts these bytes. hyper rejects them, except for `#`, which it treats as the start of a URL fragment.
+//! [`RequestLineEncoder`] sits between the socket and hyper and percent-encodes the bytes. The encoder does not parse
+//! HTTP: it rewrites only a connection's first line, and the line after a request that had no body. After a body or a
+//! pipelined request, all bytes pass unchanged, because mistaking a body for a request line would alter stored data.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_small_read_buffer_receives_all_bytes() {
+    async fn no_bytes_are_lost_when_the_read_buffer_is_small() {
         let bodiless = AtomicBool::new(false);
         let mut lines = RequestLineEncoder::new(UNESCAPED_REQUEST.as_bytes(), &bodiless);
         let mut got = Vec::new();

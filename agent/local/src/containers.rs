@@ -26,10 +26,11 @@ use crate::sync::{LocalError, LocalHandle};
 /// The delay before the agent connects to the engine again.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
-/// The minimum time from a container's update until a missing service of that container is registered again.
-const RESTORE_DELAY: Duration = Duration::from_secs(1);
+/// The minimum time between syncing a container and re-registering a missing service of that container.
+const REREGISTER_DELAY: Duration = Duration::from_secs(1);
 
-/// The delay before a failed update of a container with a missing service is repeated.
+/// The delay before a failed sync of a container is retried. The retry happens only if one of the container's services
+/// is missing.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// The containers that define services or have caused warnings, by ID.
@@ -37,7 +38,8 @@ type KnownContainers = BTreeMap<String, KnownContainer>;
 
 /// What the watcher remembers of a container between events.
 struct KnownContainer {
-    /// The services that the container defines. Another container may hold the registration of such an ID.
+    /// The IDs of the services that the container defines. Another container may have registered a service under the
+    /// same ID.
     services: BTreeSet<ServiceId>,
     /// The earliest time at which a missing service is registered again.
     restore_at: Instant,
@@ -117,7 +119,7 @@ impl ContainerWatcher {
         }
     }
 
-    /// Waits until a container's service is not registered and is due to be restored. Returns the container's ID.
+    /// Waits until a container has a missing service that is due to be registered again. Returns the container's ID.
     async fn wait_for_missing_service(&self, known: &KnownContainers) -> String {
         loop {
             let view = self.local.view();
@@ -149,7 +151,7 @@ impl ContainerWatcher {
     async fn sync_container(&self, known: &mut KnownContainers, id: &str) {
         let container = match self.engine.container(id).await {
             Ok(container) => container,
-            // Continue with the other containers.
+            // Only log the error, so that the other containers are still synced.
             Err(error) => {
                 tracing::warn!(container = shorten_container_id(id), %error, "could not inspect a container: its services were not updated");
                 if let Some(memory) = known.get_mut(id) {
@@ -167,10 +169,11 @@ impl ContainerWatcher {
                 self.remove(service).await;
             }
         }
-        let mut delay = RESTORE_DELAY;
+        let mut delay = REREGISTER_DELAY;
         for mut spec in specs {
             if defined_before.contains(&spec.service.id) && !self.local.view().services.contains_key(&spec.service.id) {
-                // The service may have been deregistered because it fails, so it gets no traffic until its check passes.
+                // The service may have been deregistered because it was failing. Start its checks as critical, so that
+                // the service gets no traffic until they pass.
                 spec.checks.iter_mut().for_each(|check| check.initial_status = Some(Status::Critical));
             }
             if let Err(error) = self.register(spec).await {
@@ -201,7 +204,7 @@ impl ContainerWatcher {
             }
         }
         if !specs.is_empty() {
-            for mistake in container.check_label_mistakes() {
+            for mistake in container.describe_ignored_check_labels() {
                 memory.warn_once(&container.id, "ignored a container's check label", &mistake);
             }
         }
@@ -220,7 +223,8 @@ impl ContainerWatcher {
         let _ = self.local.send(Input::RemoveService { id }).await;
     }
 
-    /// Whether the service is registered as in `spec`. Of a container's checks, only the state check can change.
+    /// Whether the service is registered as `spec` describes. Of the service's checks, only the check for the
+    /// container's state is compared, because the other checks cannot change.
     fn is_registered(&self, spec: &ServiceSpec) -> bool {
         let (view, id) = (self.local.view(), state_check_id(&spec.service.id));
         let wanted = spec.checks.iter().find(|check| check.id == id).map(|check| &check.notes);
@@ -253,7 +257,7 @@ fn state_check_id(service: &str) -> String {
     format!("container:{service}")
 }
 
-/// Returns the critical check that a service has while its container must not get traffic.
+/// Returns the critical check that is added to a service while the service's container must not get traffic.
 fn state_check(service: &str, reason: &str) -> CheckSpec {
     CheckSpec {
         name: "Container state".to_owned(),
@@ -273,7 +277,7 @@ fn drop_invalid_meta(service: &mut Value) {
 }
 
 /// Returns a replacement for a forbidden check. The replacement is always critical, because the service's health is
-/// unknown, and its output states the reason.
+/// unknown. The replacement's output explains why the check is forbidden.
 fn disabled_check(check: CheckSpec, why: &str) -> CheckSpec {
     match check.kind {
         CheckKind::Script { .. } | CheckKind::Docker { .. } | CheckKind::Http { .. } => CheckSpec {

@@ -33,8 +33,8 @@ const VERSION: u32 = 1;
 /// without a battery boot in 1970 or at their build time.
 const EARLIEST_PLAUSIBLE_TIME_MS: UnixMs = 1_577_836_800_000;
 
-/// The text that starts a record's last field, which holds the CRC-32 of everything before that field. Earlier versions
-/// ignore the field.
+/// The text that starts a record's last field, which holds the CRC-32 of everything before that field. Versions 0.6 and
+/// earlier of lictor ignore the field.
 const CHECKSUM_FIELD: &str = ",\"crc32\":";
 
 /// The agent's records in its data directory. Cheap to clone.
@@ -64,7 +64,8 @@ struct StoredTtl {
 
 /// A record whose file is named after its ID.
 trait KeyedRecord: DeserializeOwned {
-    /// A field that only this record type has. Parsing alone cannot identify the type, because fields have defaults.
+    /// The name of a field that only this record type has. A successful parse does not prove that a file holds this
+    /// type, because missing fields get default values.
     const DISTINCTIVE_FIELD: &str;
 
     fn id(&self) -> &str;
@@ -100,8 +101,8 @@ impl RecordStore {
         RecordStore { data_dir: data_dir.into() }
     }
 
-    /// Loads all records, and removes TTL states that have expired by `now_ms`. States stored before the clock was set
-    /// have an unknown age, so their TTL restarts.
+    /// Loads all records, and removes TTL states that have expired by `now_ms`. If a TTL state was stored before the
+    /// clock was set, its age is unknown, so its TTL restarts.
     pub fn load(&self, now_ms: UnixMs) -> PersistedState {
         self.import_consul_records(now_ms);
         let services = read_all::<ServiceSpec>(&self.services_directory()).into_iter().map(|(_, spec)| spec).collect();
@@ -127,7 +128,7 @@ impl RecordStore {
             (self.ttl_states_directory(), consul::parse_ttl_state_file, 0),
         ];
         for (folder, read, since_ms) in taken {
-            // Files that were already imported have an extension.
+            // Skip files that have an extension, because an imported file is renamed to `*.consul`.
             for path in list_files(&folder).into_iter().filter(|path| path.extension().is_none()) {
                 let bytes = read_bounded(&path).inspect_err(|error| warn!("skipping {}: {error}", path.display()));
                 let Some(record) = bytes.ok().and_then(|bytes| read(&bytes)) else { continue };
@@ -194,8 +195,8 @@ impl RecordStore {
     /// A server that lost its log has also lost its vote, so it must not vote again under the old ID.
     ///
     /// # Errors
-    /// A file cannot be read or written, or does not contain a UUID; or the directory belongs to a Consul server, which
-    /// still needs the stored ID.
+    /// Fails if a file cannot be read or written, or does not contain a UUID. Also fails if the directory belongs to a
+    /// Consul server, because that server still needs the stored ID.
     pub fn load_or_create_server_id(&self, fresh: impl FnOnce() -> String) -> io::Result<String> {
         if !has_log(&self.data_dir).map_err(|error| add_file_name_to_error(&self.data_dir, &error))? {
             if self.data_dir.join("raft/raft.db").exists() {
@@ -376,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn loads_stored_records_but_not_removed_ones() {
+    fn stored_records_are_loaded_unless_they_were_removed() {
         let folder = tempfile::tempdir().unwrap();
         let persist = RecordStore::new(folder.path());
         let check = CheckSpec::new("disk/../é", CheckKind::Ttl { ttl_ms: 1_000 });

@@ -31,7 +31,7 @@ use runs::RunningProbes;
 use writer::{Change, StateWriter};
 
 /// The capacity of the request queue. Senders wait when the queue is full.
-const REQUESTS_MAX: usize = 256;
+const REQUEST_QUEUE_CAPACITY: usize = 256;
 
 /// The capacity of the queue of background task results. Tasks wait when the queue is full.
 const TASK_RESULT_QUEUE_CAPACITY: usize = 256;
@@ -75,7 +75,8 @@ impl From<LocalError> for ApiError {
             LocalError::Refused(Refusal::NotPermitted(denial)) => {
                 ApiError::new(hyper::StatusCode::FORBIDDEN, denial.to_string())
             }
-            // Consul has no plugin checks, so no client expects Consul's usual status 500 for these errors.
+            // Return 400 instead of Consul's usual 500. Consul has no plugin checks, so no client expects 500 for these
+            // errors.
             LocalError::Refused(Refusal::UnknownPlugin(_) | Refusal::PluginConfig { .. }) => {
                 ApiError::bad_request(error.to_string())
             }
@@ -101,14 +102,16 @@ impl LocalHandle {
     /// Sends `input` to the state machine, and waits until it is applied and any definitions are on disk.
     ///
     /// # Errors
-    /// [`LocalError`]. An input without a reply returns `Ok` once it has been processed.
+    /// Returns a [`LocalError`] if the change fails. If the state machine sends no reply for `input`, returns `Ok` once
+    /// the input has been processed.
     pub async fn send(&self, input: Input) -> Result<(), LocalError> {
         let (answer, answered) = oneshot::channel();
         self.requests.send((input, answer)).await.map_err(|_| LocalError::Stopped)?;
         answered.await.unwrap_or(Err(LocalError::Stopped))
     }
 
-    /// Watches the error that prevents changes from being saved; `None` while all changes are saved.
+    /// Returns a receiver for the error that prevents changes from being saved. The value is `None` while all changes
+    /// are saved.
     pub fn disk_shortage(&self) -> watch::Receiver<Option<String>> {
         self.disk_shortage.clone()
     }
@@ -132,10 +135,10 @@ impl LocalHandle {
 /// Starts the loop. Returns once all persisted and configured definitions are loaded.
 ///
 /// # Errors
-/// [`LocalError::Refused`] names the first rejected definition from a configuration file, and the loop stops. A
-/// rejected persisted definition is only logged.
+/// If a definition from a configuration file is rejected, returns [`LocalError::Refused`] for the first such
+/// definition, and the loop stops. If a persisted definition is rejected, the rejection is only logged.
 pub async fn start(deps: Deps) -> Result<(LocalHandle, JoinHandle<()>), LocalError> {
-    let (requests, incoming) = mpsc::channel(REQUESTS_MAX);
+    let (requests, incoming) = mpsc::channel(REQUEST_QUEUE_CAPACITY);
     let view = Arc::new(ArcSwap::from_pointee(LocalView::default()));
     let (published, version) = watch::channel(0);
     let (shortage, disk_shortage) = watch::channel(None);
@@ -277,7 +280,7 @@ impl SyncLoop {
             let remote = catalog.read(&node, 0).await;
             let remote = remote.map(|(_, remote)| Box::new(remote)).map_err(|error| error.to_string());
             for input in [Input::ClusterSize(catalog.members()), Input::RemoteView(remote)] {
-                // The event loop may have stopped.
+                // Ignore a send error, because the event loop may have stopped.
                 let _ = reports.send(input).await;
             }
         });

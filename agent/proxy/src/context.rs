@@ -125,8 +125,8 @@ impl AccessLogEntry {
     }
 }
 
-/// Returns the next version of the `mesh` config entry, and updates `revoked`. A denial means that the token does not
-/// exist, because every token may read this entry, even under `down_policy = "deny"`.
+/// Returns the next version of the `mesh` config entry, and updates `revoked`. A denied query means that the proxy's
+/// token does not exist, because every existing token may read this entry, even under `down_policy = "deny"`.
 async fn next_mesh_entry(query: &mut BlockingQuery<ProxySettings>, revoked: &watch::Sender<bool>) -> ProxySettings {
     loop {
         match query.next().await {

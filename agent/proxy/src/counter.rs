@@ -24,8 +24,8 @@ impl ConcurrencyCounter {
     /// Counts a connection or request. If `limit` is reached, waits for a free slot first.
     pub async fn acquire_slot(self: &Arc<Self>, limit: Option<usize>) -> Slot {
         loop {
-            // The notification is enabled before the check, so that no release between the check and the wait is
-            // missed.
+            // Enable the notification before checking the count, so that the wait does not miss a slot that is released
+            // after the check.
             let mut freed = std::pin::pin!(self.freed.notified());
             freed.as_mut().enable();
             if let Some(slot) = self.try_acquire_slot(limit) {

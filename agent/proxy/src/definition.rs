@@ -41,7 +41,7 @@ pub struct Inbound {
     pub origin: Origin,
     /// The policy that decides which ports may be exposed.
     pub policy: Arc<Policy>,
-    /// The reason that forwarding to the local service is denied, if it is.
+    /// The reason why forwarding to the local service is denied; `None` if it is allowed.
     pub denial: Option<Denial>,
 }
 
@@ -53,8 +53,8 @@ impl Inbound {
         service: &'a str,
         central: &'a [ExposedPath],
     ) -> impl Iterator<Item = (&'a ExposedPath, Result<(), Denial>)> {
-        // A config entry does not record its author, which may be a hub or a token limited to this service. Its paths
-        // are therefore authorized as if a hub had written them.
+        // A config entry does not record its author, which may be a hub or a token limited to this service. Paths from
+        // a config entry are therefore authorized as if a hub had written them.
         let (paths, origin) =
             if self.exposed.is_empty() { (central, Origin::Hub) } else { (&self.exposed[..], self.origin) };
         let own_port = self.local.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
@@ -112,7 +112,8 @@ impl ProxySpec {
         let listen = join_host_port(non_empty_or(&bind, own_address), non_empty_or(&own_port, &port.to_string()));
         let local =
             join_host_port(non_empty_or(&proxy.local_service_address, LOOPBACK_ADDRESS), proxy.local_service_port);
-        // Earlier versions stored upstreams for other namespaces, and Unix socket upstreams as port 0.
+        // Skip unsupported upstreams that earlier versions stored: upstreams in other namespaces, and Unix socket
+        // upstreams, which were stored with port 0.
         let upstreams = proxy.upstreams.iter().filter(|upstream| {
             upstream.local_bind_port != 0 && matches!(upstream.destination_namespace.as_str(), "" | "default")
         });

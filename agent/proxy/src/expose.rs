@@ -9,7 +9,7 @@ use hyper::{Request, Response, StatusCode};
 
 use crate::Context;
 use crate::http::{Body, PREFIX_HEADER, remove_header, remove_identity_headers, text_response};
-use crate::inbound::{LocalService, PlainAddress};
+use crate::inbound::{LocalService, PlaintextConnector};
 
 /// The paths of one listener.
 pub(crate) struct ExposedPathsHandler {
@@ -24,7 +24,7 @@ pub(crate) struct ExposedPathsHandler {
 impl ExposedPathsHandler {
     pub fn new(context: &Context, host: &str, paths: Vec<ExposedPath>) -> ExposedPathsHandler {
         let target = |path: &ExposedPath| {
-            let address = PlainAddress(context.host.env.clone(), join_host_port(host, path.local_port));
+            let address = PlaintextConnector(context.host.env.clone(), join_host_port(host, path.local_port));
             let config = InboundSettings { protocol: Some(path.protocol), ..InboundSettings::default() };
             LocalService::new(Arc::new(address), config)
         };
@@ -39,7 +39,7 @@ impl ExposedPathsHandler {
         };
         remove_identity_headers(&mut head.headers);
         remove_header(&mut head.headers, PREFIX_HEADER);
-        // An upgraded connection could reach other paths.
+        // Prevent protocol upgrades, because an upgraded connection could reach paths that are not exposed.
         head.headers.remove(UPGRADE);
         head.headers.remove(CONNECTION);
         let target = &self.targets[index];

@@ -26,7 +26,7 @@ use crate::{Endpoint, LeafCertificate, ProxySource};
 pub struct HttpSource(pub Client);
 
 impl HttpSource {
-    /// Watches the fields of a config entry. Null stands for an entry that does not exist.
+    /// Watches the fields of a config entry. The value is null if the entry does not exist.
     pub fn config_entry(&self, kind: Kind, name: &str) -> BlockingQuery<Value> {
         self.0.request(get_call(&format!("/v1/config/{kind}"), name), decode_config_entry).watch()
     }
@@ -41,7 +41,8 @@ impl HttpSource {
         self.0.request(get_call("/v1/health/service", service), decode_instances).watch()
     }
 
-    /// Watches the instances of such a service that match `filter`, and whose nodes have failed.
+    /// Watches a service that is outside the mesh, and returns its instances that match `filter` and are on failed
+    /// nodes.
     pub fn failed_external_instances(&self, service: &str, filter: &str) -> BlockingQuery<Vec<Endpoint>> {
         self.0.request(get_call("/v1/health/service", service), decode_failed_instances).filter(filter).watch()
     }
@@ -86,7 +87,7 @@ impl ProxySource for HttpSource {
     fn prepared_query(&self, name: &str, datacenter: &str) -> BlockingQuery<(Destination, Vec<Endpoint>)> {
         let call = Call::get(format!("/v1/query/{}/execute", escape_path(name))).with("connect", "true");
         let request = Arc::new(self.0.request(call, decode_query_result).datacenter(datacenter));
-        // The endpoint cannot block. Index 0 makes the query poll.
+        // This endpoint does not support blocking queries. Returning index 0 makes the query poll instead.
         BlockingQuery::from_fn(move |_, _| {
             let request = Arc::clone(&request);
             Box::pin(async move { Ok(Response { index: 0, value: request.send().await?.value }) })
@@ -112,10 +113,11 @@ impl ProxySource for HttpSource {
         })
     }
 
-    fn peer_of<'a>(&'a self, trust_domain: &'a str) -> BoxFuture<'a, Result<Option<String>, Error>> {
+    fn peer_for_trust_domain<'a>(&'a self, trust_domain: &'a str) -> BoxFuture<'a, Result<Option<String>, Error>> {
         Box::pin(async move {
             let raw = self.0.send(Call::get("/v1/internal/connect/peer").with("trust-domain", trust_domain)).await?;
-            // Consul has no such endpoint, and an agent may block it.
+            // Return `None` for any status other than 200, because Consul has no such endpoint, and an agent may block
+            // access to it.
             Ok(if raw.status == 200 { Some(raw.json::<PeerBody>()?.peer) } else { None })
         })
     }
@@ -142,7 +144,7 @@ fn decode_roots(raw: RawResponse) -> Result<Vec<String>, Error> {
 
 fn decode_config_entry(raw: RawResponse) -> Result<Value, Error> {
     let entry = match raw.optional::<Value>() {
-        // Consul before 1.10 has no `mesh` entry.
+        // Treat an unknown kind as a missing entry, because Consul before 1.10 does not support the `mesh` kind.
         Err(error) if error.rejection() == Some(Rejection::UnknownEntryKind) => None,
         other => other?,
     };
@@ -154,7 +156,8 @@ fn decode_instances(raw: RawResponse) -> Result<Vec<Endpoint>, Error> {
     Ok(entries.filter(|entry| entry.status() != CheckStatus::Critical).map(entry_to_endpoint).collect())
 }
 
-/// Decodes the instances on failed nodes. Omits an address that a live node also lists, as after a device is replaced.
+/// Decodes the instances on failed nodes. Omits an instance if a live node lists the same address, which happens after
+/// a device is replaced.
 fn decode_failed_instances(raw: RawResponse) -> Result<Vec<Endpoint>, Error> {
     let has_failed = |entry: &ServiceEntry| {
         entry.checks.iter().any(|check| check.id == SERF_HEALTH && check.status == CheckStatus::Critical)

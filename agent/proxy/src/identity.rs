@@ -80,7 +80,8 @@ impl Identity {
         let mut services = parse_service_spiffe_ids(
             &mesh.roots.verify_chain_and_get_names(chain, &*self.clock).map_err(|error| error.to_string())?,
         );
-        // A remote CA authenticates only its own services.
+        // Keep only the identities from the remote mesh itself, because a remote CA may authenticate only its own
+        // services.
         services.retain(|name| match mesh.peer.as_str() {
             "" => name.datacenter == claimed.datacenter,
             _ => name.trust_domain == claimed.trust_domain,
@@ -103,7 +104,8 @@ async fn publish_tls_config(source: Arc<dyn ProxySource>, service: String, tx: w
         next_value(&mut mesh_query, "mesh config entry"),
     );
     loop {
-        // The previous configuration is not a fallback: it may allow what the `mesh` entry now forbids.
+        // If this fails, do not fall back to the previous configuration, which may allow connections that the current
+        // `mesh` entry forbids.
         let current = build_tls_config(&leaf, &roots, &mesh);
         if let Err(error) = &current {
             tracing::error!(%error, "the proxy is rejecting new connections because its leaf certificate or the mesh config entry is invalid");
@@ -115,8 +117,8 @@ async fn publish_tls_config(source: Arc<dyn ProxySource>, service: String, tx: w
             next = next_value(&mut roots_query, "CA roots") => roots = next,
             next = next_value(&mut leaf_query, &leaf_name) => {
                 leaf = next;
-                // Reload the roots at each leaf certificate renewal. The query index does not change when a replaced
-                // root stops being trusted.
+                // Reload the roots at each leaf certificate renewal, because the index of the roots query does not
+                // change when a replaced root stops being trusted.
                 roots_query = source.roots();
             }
         }

@@ -10,9 +10,9 @@
 //! passes its sidecars an in-process source, and `connect proxy` uses [`HttpSource`]. While the source fails, a proxy
 //! uses its cached data. The rules are in `agent_core::mesh`; this crate performs the I/O.
 //!
-//! - **Outbound.** The discovery chain selects a destination and its failover destinations, for each request or TCP
-//!   connection. The proxy tries their instances and verifies that the certificate names the expected service. It
-//!   stops when its own token is deleted.
+//! - **Outbound.** For each request or TCP connection, the discovery chain selects a destination and its failover
+//!   destinations. The proxy tries the instances of these destinations, and verifies that an instance's certificate
+//!   names the expected service. The proxy stops forwarding when its own token is deleted.
 //! - **Inbound.** The proxy verifies the client certificate and evaluates the service's intentions locally. It checks
 //!   open connections again whenever the intentions change, and closes the connections if its own token is rejected.
 //! - **Between proxies.** The TLS connection carries the service's own protocol, without negotiation. The other side
@@ -59,7 +59,8 @@ pub use source::{Endpoint, LeafCertificate, ProxySource, RemoteDialer};
 /// The buffer size for each direction of a connection.
 const BUFFER_BYTES: usize = 16 << 10;
 
-/// The encrypted bytes that a mesh connection buffers for a slow reader. The default of rustls is four times as large.
+/// The maximum number of encrypted bytes that a mesh connection buffers for a slow reader. The rustls default is four
+/// times as large.
 const TLS_BUFFER_LIMIT: Option<usize> = Some(BUFFER_BYTES);
 
 /// The default time that a service or another proxy may take to accept a connection.
@@ -74,7 +75,7 @@ const NOT_DELIVERED_HEADER: HeaderName = HeaderName::from_static("x-lictor-not-d
 
 /// Copies data in both directions until both sides have closed.
 async fn copy_both_ways(mut one: impl Stream, mut other: impl Stream) {
-    // A reset is an ordinary way for a connection to end.
+    // Ignore errors, because a reset is an ordinary way for a connection to end.
     let _ = copy_bidirectional_with_sizes(&mut one, &mut other, BUFFER_BYTES, BUFFER_BYTES).await;
 }
 

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use crate::counter::ConcurrencyCounter;
 
-/// The number of time slots that rates and percentiles cover, including the current slot.
+/// The number of time slots over which rates and percentiles are computed, including the current slot.
 const TIME_SLOT_COUNT: usize = 6;
 
 const SLOT_SECONDS: u64 = 10;
@@ -24,11 +24,11 @@ const FIRST_BUCKET_MS: f64 = 0.1;
 /// The time allowed for a connection to flush the end of its last response.
 const RESPONSE_FLUSH_GRACE_PERIOD: Duration = Duration::from_millis(100);
 
-/// The metrics of all upstreams in a process. An upstream is listed for as long as a proxy has it.
+/// The metrics of all upstreams in a process. An upstream is listed for as long as any proxy uses it.
 #[derive(Default)]
 pub struct ProxyMetrics {
     meters: Mutex<BTreeMap<(String, String), Weak<Meter>>>,
-    /// The HTTP requests whose responses are not complete, in either direction.
+    /// The inbound and outbound HTTP requests whose responses are not complete.
     pub(crate) in_flight: Arc<ConcurrencyCounter>,
 }
 
@@ -38,7 +38,8 @@ pub struct ProxyMetrics {
 pub struct UpstreamStats {
     /// The calling service or gateway.
     pub service: String,
-    /// The upstream, followed by `@` and its datacenter or peer if it names one.
+    /// The upstream's name. If the upstream specifies a datacenter or peer, `@` and the name of that datacenter or peer
+    /// follow.
     pub upstream: String,
     /// The requests since the proxy started.
     pub requests: u64,
@@ -48,9 +49,9 @@ pub struct UpstreamStats {
     pub rate: f64,
     /// Errors per second in the last minute.
     pub error_rate: f64,
-    /// The median time until the response headers in the last minute, in milliseconds.
+    /// The median time to receive the response headers, in milliseconds, over the last minute.
     pub p50_ms: f64,
-    /// The 99th percentile of the time until the response headers in the last minute, in milliseconds.
+    /// The 99th percentile of the time to receive the response headers, in milliseconds, over the last minute.
     pub p99_ms: f64,
 }
 

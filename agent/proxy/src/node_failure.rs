@@ -1,8 +1,10 @@
 //! Ends the connections to an instance whose node has failed.
 //!
-//! A host that loses power closes no connection, so only the catalog can tell that no response will arrive. An instance
-//! also leaves the list of healthy instances when it is drained, critical or deregistered, and may then finish its
-//! requests. A second query tells these cases apart. It runs only while such an instance is still in use.
+//! A host that loses power does not close its connections, so the proxy learns of the failure only from the catalog.
+//! The list of healthy instances is not enough, because an instance also leaves that list when it is drained, critical
+//! or deregistered, and such an instance is allowed to finish its requests. A second query therefore lists the
+//! instances on failed nodes. That query runs only while the proxy still uses an instance that has left the healthy
+//! list.
 
 use agent_api::BlockingQuery;
 use agent_runtime::env::Stream;
@@ -14,22 +16,25 @@ use crate::source::{Endpoint, next_value};
 const NODE_FAILED_MESSAGE: &str = "the node of the instance has failed";
 
 /// Tells the connections of one instance that its node has failed.
-pub(crate) struct NodeFailure {
+pub(crate) struct NodeFailureSignal {
     tx: watch::Sender<bool>,
     /// Keeps the channel open for as long as the instance exists.
     rx: watch::Receiver<bool>,
 }
 
-impl Default for NodeFailure {
-    fn default() -> NodeFailure {
+impl Default for NodeFailureSignal {
+    fn default() -> NodeFailureSignal {
         let (tx, rx) = watch::channel(false);
-        NodeFailure { tx, rx }
+        NodeFailureSignal { tx, rx }
     }
 }
 
-impl NodeFailure {
+impl NodeFailureSignal {
     /// Waits for a connection attempt, unless the node fails first.
-    pub async fn unless_failed<T>(&self, attempt: impl Future<Output = Result<T, String>>) -> Result<T, String> {
+    pub async fn run_unless_node_fails<T>(
+        &self,
+        attempt: impl Future<Output = Result<T, String>>,
+    ) -> Result<T, String> {
         tokio::select! {
             biased;
             () = self.until_failed() => Err(NODE_FAILED_MESSAGE.to_owned()),
@@ -52,9 +57,10 @@ impl NodeFailure {
         }
     }
 
-    /// Watches the `failed` instances until they include `endpoint`, or the instance and its connections are gone.
+    /// Watches the `failed` query, and signals the node failure once its result includes `endpoint`. Stops early if the
+    /// instance and its connections have been dropped.
     pub fn watch(&self, mut failed: BlockingQuery<Vec<Endpoint>>, endpoint: &Endpoint) {
-        // An instance may be dropped while the runtime shuts down.
+        // Check that a runtime is available, because an instance may be dropped while the runtime shuts down.
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         let (tx, Endpoint { host, port, .. }) = (self.tx.clone(), endpoint.clone());
         runtime.spawn(async move {

@@ -38,8 +38,8 @@ impl RemoteRoots {
         RemoteRoots { source, cache: Mutex::default() }
     }
 
-    /// Returns the mesh to which an unverified SPIFFE ID claims to belong. During an outage, the cached roots apply,
-    /// unless the mesh's datacenter has been removed.
+    /// Returns the mesh that an unverified SPIFFE ID names. If the mesh's roots cannot be fetched, returns the cached
+    /// roots, unless the mesh's datacenter has been removed.
     pub async fn mesh_of(&self, claimed: &SpiffeId) -> Result<Arc<RemoteMesh>, String> {
         let key = (claimed.trust_domain.clone(), claimed.datacenter.clone());
         let cached = self.cache.lock().get(&key).cloned();
@@ -68,7 +68,7 @@ impl RemoteRoots {
     /// Fetches the roots of the claimed mesh. Peers are identified by their trust domains, and datacenters by their
     /// names.
     async fn fetch(&self, claimed: &SpiffeId) -> Result<RemoteMesh, Error> {
-        let peer = self.source.peer_of(&claimed.trust_domain).await?.unwrap_or_default();
+        let peer = self.source.peer_for_trust_domain(&claimed.trust_domain).await?.unwrap_or_default();
         let roots = self.source.roots_of(crate::remote_target(&claimed.datacenter, &peer)).await?;
         Ok(RemoteMesh {
             roots: MeshRoots::new(roots.iter().map(String::as_str))

@@ -11,7 +11,7 @@ pub(crate) struct RevocableStream {
     stream: Box<dyn Stream>,
     /// The future that resolves when the connection must end; `None` once it has resolved.
     revoked: Option<BoxFuture<'static, ()>>,
-    /// The error message after that.
+    /// The error message that the stream returns once it is revoked.
     reason: &'static str,
 }
 
@@ -48,7 +48,8 @@ impl AsyncWrite for RevocableStream {
         self.stream_unless_revoked(context)?.poll_write(context, bytes)
     }
 
-    /// TLS passes all of its waiting records at once. Without this method, each record would take a system call.
+    /// The TLS layer passes all of its pending records in one vectored write. Without this method, each record would
+    /// need its own system call.
     fn poll_write_vectored(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -78,7 +79,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn several_buffers_are_written_at_once_until_the_stream_is_revoked() {
+    async fn a_vectored_write_sends_all_buffers_at_once_until_the_stream_is_revoked() {
         let ((near, _far), (revoke, revoked)) = (duplex(64), oneshot::channel::<()>());
         let mut stream = RevocableStream::new(Box::new(near), async { _ = revoked.await }, "revoked");
         let records = [IoSlice::new(b"one"), IoSlice::new(b"two")];

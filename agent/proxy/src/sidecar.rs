@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 
 use crate::expose::ExposedPathsHandler;
 use crate::http::{self, Body, Handler, text_response, with_connection_close};
-use crate::inbound::{InboundProxy, PlainAddress, probe_idle_callers};
+use crate::inbound::{InboundProxy, PlaintextConnector, probe_idle_callers};
 use crate::listener::{self, Caller, ListenError, Shutdown, ShutdownGuard};
 use crate::upstream::UpstreamClient;
 use crate::{Context, HostDependencies, Inbound, ProxySpec, Upstream};
@@ -36,8 +36,9 @@ pub async fn run(host: &HostDependencies, spec: &ProxySpec, stop: impl Future<Ou
     Ok(())
 }
 
-/// Runs a proxy and applies each new configuration, which must be for the same service. An occupied port is retried and
-/// affects no other listener. When the sender is dropped, the proxy closes its listeners and drains its connections.
+/// Runs a proxy and applies each new configuration, which must be for the same service. If a listener's port is in use,
+/// the proxy retries that port while the other listeners keep running. When the sender of `spec` is dropped, the proxy
+/// closes its listeners and drains its connections.
 pub async fn run_sidecar(host: HostDependencies, spec: watch::Receiver<ProxySpec>) {
     let service = spec.borrow().service.clone();
     Sidecar::new(&host, &service).apply_spec_changes(spec).await;
@@ -128,7 +129,7 @@ impl Sidecar {
     }
 
     fn inbound_proxy(&mut self, inbound: &Inbound) -> Arc<InboundProxy> {
-        let address = || Arc::new(PlainAddress(self.context.host.env.clone(), inbound.local.clone()));
+        let address = || Arc::new(PlaintextConnector(self.context.host.env.clone(), inbound.local.clone()));
         let proxy = match &self.inbound {
             Some((known, proxy)) if (&known.local, known.config) == (&inbound.local, inbound.config) => {
                 return Arc::clone(proxy);
@@ -232,8 +233,8 @@ impl CurrentRole {
         match client.protocol().await {
             Ok(Protocol::Tcp) => client.forward(stream, &caller).await,
             Ok(Protocol::Http | Protocol::Http2) => {
-                // Release the upstream client, so that it can stop once it is replaced. Each request looks up the
-                // current client.
+                // Release the upstream client, so that this connection does not keep the client running after a new
+                // client replaces it. Each request looks up the current client.
                 drop(client);
                 http::serve(stream, caller, self, shutdown).await;
             }

@@ -33,17 +33,17 @@ pub trait ProxySource: Send + Sync {
     /// Watches a discovery chain. An empty `datacenter` is the local one. Requires `service:read`.
     fn chain(&self, service: &str, datacenter: &str) -> BlockingQuery<Chain>;
 
-    /// Watches the healthy mesh instances of a destination that the token may read.
+    /// Watches a destination's healthy mesh instances. The result includes only instances that the token may read.
     fn instances(&self, destination: &Destination) -> BlockingQuery<Vec<Endpoint>>;
 
-    /// Watches the mesh instances of a destination whose nodes have failed. Ignores `only_passing`.
+    /// Watches a destination's mesh instances that are on failed nodes. Ignores `only_passing`.
     fn failed_instances(&self, destination: &Destination) -> BlockingQuery<Vec<Endpoint>>;
 
     /// Polls a prepared query for mesh instances. The result also names their service and datacenter.
     fn prepared_query(&self, name: &str, datacenter: &str) -> BlockingQuery<(Destination, Vec<Endpoint>)>;
 
-    /// Watches everything that authorizes the callers of a service; `None` if the server is too old to provide it.
-    /// Requires `service:write` and `intentions:read`.
+    /// Watches the data that is needed to authorize the callers of a service. Yields `None` if the server is too old to
+    /// provide that data. Requires `service:write` and `intentions:read`.
     fn inbound_policy(&self, service: &str) -> BlockingQuery<Option<InboundPolicy>>;
 
     /// Yields a new index whenever the intentions for a service may have changed. Requires `intentions:read`.
@@ -53,7 +53,7 @@ pub trait ProxySource: Send + Sync {
     fn authorize<'a>(&'a self, connection: Connection<'a>) -> BoxFuture<'a, Result<Decision, Error>>;
 
     /// The name of the peer that owns a trust domain, if any.
-    fn peer_of<'a>(&'a self, trust_domain: &'a str) -> BoxFuture<'a, Result<Option<String>, Error>>;
+    fn peer_for_trust_domain<'a>(&'a self, trust_domain: &'a str) -> BoxFuture<'a, Result<Option<String>, Error>>;
 
     /// The trusted roots of a datacenter or peer, as PEM.
     fn roots_of<'a>(&'a self, target: RemoteTarget<'a>) -> BoxFuture<'a, Result<Vec<String>, Error>>;

@@ -1,4 +1,4 @@
-//! Authorization and trust against a scripted agent, in virtual time.
+//! Tests authorization and trust against a scripted agent. The tests run in virtual time.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,7 +24,8 @@ const INTENTIONS_PATH: &str = "/v1/connect/intentions/match";
 const POLICY_PATH: &str = "/v1/internal/connect/policy/db";
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// A scripted agent with one response for each path. A blocking query waits until the response's index differs.
+/// A scripted agent with one response for each path. A blocking query waits until the response's index differs from the
+/// index in the query.
 #[derive(Clone, Default)]
 struct ScriptedAgent(watch::Sender<BTreeMap<String, RawResponse>>);
 
@@ -40,7 +41,7 @@ impl Transport for ScriptedAgent {
 }
 
 impl ScriptedAgent {
-    /// Changes a response, and lets every backoff and cache lifetime pass.
+    /// Changes a response, and then waits long enough for every backoff and cache entry to expire.
     async fn set_response_and_wait(&self, path: &str, status: u16, index: u64, body: Value) {
         let mut raw = RawResponse { status, body: body.to_string().into(), ..RawResponse::default() };
         raw.headers.insert("x-consul-index", index.into());
@@ -101,7 +102,7 @@ async fn the_proxy_keeps_using_its_cached_policy_until_its_token_is_rejected() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_caller_loses_access_even_if_it_is_denied_before_the_proxy_starts_watching() {
+async fn wait_for_access_returns_even_if_the_denial_happened_before_the_call() {
     let (agent, authorizer, web) = setup_without_policy().await;
     agent.set_decision(200, 1, true).await;
     assert!(allows(&authorizer, &web).await.unwrap());

@@ -3,34 +3,35 @@
 //! Raft relies on every server to retain the entries that it acknowledged. A server that has lost some could elect a
 //! leader that lacks a committed entry. There are three cases:
 //!
-//! - **Empty disk.** The server may be back under its configured ID. It abstains until its log has caught up with the
-//!   log that the leader had at first contact.
-//! - **Damaged log.** The server abstains until it has caught up with a leader that a quorum confirms.
-//! - **Torn tail.** A power cut can leave a torn tail on every server, so waiting for a leader could last forever. Once
-//!   all other voters have reported their last entry, the server supports any candidate that has the newest of those
-//!   entries.
+//! - **Empty disk.** The server may have returned under its configured ID after losing its data. It abstains until it
+//!   has every entry that the leader had when the leader first contacted it.
+//! - **Damaged log.** The server abstains until it has caught up with a leader whose leadership is confirmed by a
+//!   quorum.
+//! - **Torn tail.** A power cut can leave a partly written last record on every server, so waiting for a leader could
+//!   last forever. Once all other voters have reported their last entry, the server may vote for any candidate that has
+//!   the newest of those entries.
 //!
-//! These are only the rules; [`crate::catch_up`] drives and stores them.
+//! This module contains only the rules; [`crate::catch_up`] updates and stores the state that they depend on.
 
-use crate::disk::{Integrity, RoleState};
+use crate::disk::{DurableRoleState, Integrity};
 use crate::types::LogId;
 
 /// The conditions that restrict this server in elections.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Abstention {
     /// The conditions that are stored on disk.
-    pub standing: RoleState,
+    pub standing: DurableRoleState,
     /// Whether the disk was empty and no leader has made contact yet.
     pub awaits_leader: bool,
-    /// Whether a leader has matched its log with this server's log since startup. After that, the leader no longer
-    /// assumes that this server has the lost entries.
+    /// Whether, since this server started, a leader has found the position at which the two servers' logs match. From
+    /// then on, that leader does not assume that this server still has the entries that it lost.
     pub is_matched: bool,
     /// The newest log entry among the other voters, once all of them have reported their last entry.
     pub newest_elsewhere: Option<Option<LogId>>,
 }
 
 impl Abstention {
-    pub fn new(standing: RoleState, began_empty: bool) -> Abstention {
+    pub fn new(standing: DurableRoleState, began_empty: bool) -> Abstention {
         Abstention { standing, awaits_leader: began_empty, is_matched: false, newest_elsewhere: None }
     }
 
@@ -39,10 +40,11 @@ impl Abstention {
         self.standing.integrity == Integrity::Damaged || own.map_or(0, |id| id.index) < self.standing.required_index
     }
 
-    /// Whether the server may vote for a candidate, itself included, whose log ends at `candidate`.
+    /// Whether this server may vote for a candidate whose log ends at `candidate`. The candidate may be this server
+    /// itself.
     pub fn may_vote(&self, own: Option<LogId>, candidate: Option<LogId>) -> bool {
-        // Detect a forming cluster by its log, which has only the initial membership and one blank entry. The term
-        // cannot show this, because the first term can last for years.
+        // A cluster is still forming if the candidate's log has at most the initial membership and one blank entry. The
+        // term cannot show that a cluster is new, because the first term can last for years.
         let is_forming = candidate.is_none_or(|id| id.index <= 1);
         let has_tail = self.newest_elsewhere.is_some_and(|newest| candidate >= newest);
         !self.is_incomplete(own)
@@ -61,12 +63,12 @@ mod tests {
     }
 
     fn abstention_with(integrity: Integrity, required_index: u64) -> Abstention {
-        Abstention::new(RoleState { integrity, required_index, ..RoleState::default() }, false)
+        Abstention::new(DurableRoleState { integrity, required_index, ..DurableRoleState::default() }, false)
     }
 
     #[test]
     fn an_empty_server_votes_only_at_bootstrap_or_after_catching_up_with_the_leader() {
-        let empty = Abstention::new(RoleState::default(), true);
+        let empty = Abstention::new(DurableRoleState::default(), true);
         assert!(
             empty.may_vote(None, None) && empty.may_vote(None, entry_at(1, 1)) && !empty.may_vote(None, entry_at(2, 2))
         );

@@ -1,7 +1,8 @@
 //! Decides whether the leader accepts a write while disk space or memory is short, and reports disk shortages.
 //!
-//! The space rules are in [`agent_core::disk_space`]. A rejected write has not reached the log. The monitor task sleeps
-//! until a write finds the disk short. It then refreshes the disk every second, which resumes suspended writes.
+//! The disk space rules are in [`agent_core::disk_space`]. A rejected write never reaches the log. The task that
+//! monitors the disk sleeps until a write finds that disk space is short. The task then rechecks the disk every second,
+//! and resumes suspended writes once the disk accepts them.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -17,11 +18,11 @@ use crate::compaction::CompactionMeter;
 use crate::consensus::{Consensus, Inner, LeaderWait, Server, WriteError};
 use crate::snapshot::run_off_runtime;
 
-/// The interval between refreshes of a disk that is short of space.
+/// The interval between rechecks of a disk that is short of space.
 const DISK_RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The cap on the write size that tests for the end of a disk shortage. The shortage ends once the last rejected write,
-/// or this many bytes if that is less, would fit.
+/// The maximum size of the write that is used to test whether a disk shortage has ended. A shortage ends once the disk
+/// has space for the last rejected write or for this many bytes, whichever is smaller.
 const SHORTAGE_TEST_WRITE_BYTES_MAX: u64 = 64 << 10;
 
 /// The minimum time between two leadership transfers for lack of disk space. The other servers may be just as short of
@@ -63,8 +64,8 @@ impl Admission {
         added.ok().map(|_| Reservation(&self.in_flight_bytes, bytes))
     }
 
-    /// Whether to transfer leadership: another process has taken the disk space, so another server probably has more
-    /// free space.
+    /// Whether to transfer leadership. Returns true if another process has used up the disk space and there was no
+    /// recent transfer. In that case, another server probably has more free space.
     fn should_transfer_leadership(&self) -> bool {
         let (usage, last) = (self.meter.usage(), *self.last_transfer.lock());
         usage.free < usage.required_free_bytes(Growth::Control, 0) / 2
@@ -89,14 +90,15 @@ impl Admission {
             self.probe_bytes.store(0, Ordering::Relaxed);
             return None;
         }
-        // A running snapshot takes space only briefly, so it does not start a shortage.
+        // Do not report a new shortage while a snapshot is running, because the snapshot needs the extra space only
+        // briefly.
         let is_short = !self.meter.is_compacting() || self.shortage.borrow().is_some();
         is_short.then(|| self.disk_full_message(Growth::Data, bytes))
     }
 }
 
 impl Consensus {
-    /// Watches the description of this server's disk shortage, which is `None` while there is none.
+    /// Watches the description of this server's disk shortage. The value is `None` while the disk has no shortage.
     pub fn disk_shortage(&self) -> watch::Receiver<Option<String>> {
         self.inner.admission.shortage.subscribe()
     }
@@ -109,10 +111,11 @@ impl Consensus {
         leadership.leader.filter(|_| !leadership.is_self && self.has_leader())
     }
 
-    /// Checks that `bytes` of desired state would fit, before they are downloaded over a metered uplink.
+    /// Checks that `bytes` bytes of desired state would fit on disk. Call this before downloading the state over a
+    /// metered uplink.
     ///
     /// # Errors
-    /// [`WriteError::Rejected`].
+    /// Returns [`WriteError::Rejected`] if the disk has a shortage and the state would not fit.
     pub fn check_space(&self, bytes: u64) -> Result<(), WriteError> {
         let admission = &self.inner.admission;
         let fits = self.inner.disk_fault().is_none() && admission.meter.usage().admits(Growth::Control, bytes);
@@ -120,7 +123,7 @@ impl Consensus {
     }
 
     /// Sets whether this server, as the leader, rejects new data for lack of memory.
-    pub fn set_memory_short(&self, is_short: bool) {
+    pub fn set_memory_shortage(&self, is_short: bool) {
         self.inner.admission.is_memory_short.store(is_short, Ordering::Relaxed);
     }
 }
@@ -147,7 +150,7 @@ impl Inner {
     async fn admit_under_shortage(&self, command: &Command, bytes: u64) -> Result<Option<Reservation<'_>>, WriteError> {
         let (admission, growth) = (&self.admission, self.store.read(|state| command.growth(state)));
         let is_alone = self.alone.load(Ordering::Acquire);
-        // A restore checks its memory needs before it begins.
+        // Exempt restores from the memory check below, because a restore checks its own memory needs before it begins.
         let is_restore = matches!(command, Command::Restore(_) | Command::Recover(_));
         if growth == Growth::Data && !is_restore && admission.is_memory_short.load(Ordering::Relaxed) {
             return Err(WriteError::Rejected(
@@ -164,7 +167,8 @@ impl Inner {
             if let Some(fault) = self.disk_fault() {
                 return if is_alone { Err(WriteError::Rejected(fault)) } else { Ok(None) };
             }
-            // Read the compaction state first, so that the refresh sees the result of a compaction that has just ended.
+            // Check for a running compaction before refreshing the disk usage, so that the refreshed usage includes the
+            // space that a compaction has just freed.
             let is_reclaiming = !admission.meter.usage().admits(growth, bytes) && self.reclaim_disk_space().await;
             self.disk.refresh().await;
             if let Some(reservation) = admission.reserve(growth, bytes) {
@@ -197,8 +201,8 @@ impl Inner {
         meter.is_compacting()
     }
 
-    /// Refreshes the disk, publishes any shortage, and gives up leadership if necessary. Returns whether the disk needs
-    /// another refresh.
+    /// Rechecks the disk, publishes any shortage, and gives up leadership if necessary. Returns whether the disk needs
+    /// another recheck.
     async fn check_disk_once(self: Arc<Self>) -> bool {
         let admission = &self.admission;
         self.disk.refresh().await;

@@ -1,7 +1,7 @@
 //! Brings a server back to full service after a power cut, a repair or the loss of its disk.
 //!
-//! Owns the stored [`RoleState`] and ends the restrictions of [`crate::abstention`]. The task sleeps while there are no
-//! restrictions and the membership does not change.
+//! This module owns the stored [`DurableRoleState`] and lifts the voting restrictions of [`crate::abstention`]. The
+//! catch-up task sleeps while there are no restrictions and the membership does not change.
 
 use std::io;
 use std::sync::{Arc, Weak};
@@ -15,16 +15,16 @@ use tokio::time::{Instant, sleep};
 
 use crate::abstention::Abstention;
 use crate::consensus::{Inner, ReadMode};
-use crate::disk::{Integrity, Op, RoleState, write_durably};
+use crate::disk::{DurableRoleState, Integrity, Op, write_durably};
 use crate::types::{LogId, TypeConfig, Vote, cluster_id_of};
 use crate::wire::Rpc;
 
-/// How often a server reports that it still abstains.
+/// How often a server logs that it is still abstaining from elections.
 const ABSTENTION_REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Whether a pre-vote is a probe, which only requests the receiver's last entry. A probe has term 0, which no election
-/// has, so it changes nothing.
-pub(crate) fn is_probe(request: &VoteRequest<TypeConfig>) -> bool {
+/// Whether a pre-vote request is a probe, which only asks for the receiver's last log entry. A probe uses term 0, which
+/// no election uses, so a probe does not change the receiver's state.
+pub(crate) fn is_last_log_probe(request: &VoteRequest<TypeConfig>) -> bool {
     request.vote.leader_id.term == 0
 }
 
@@ -35,11 +35,11 @@ pub(crate) async fn run(weak: Weak<Inner>) {
     let mut report_at = Instant::now() + ABSTENTION_REPORT_INTERVAL;
     while let Some(inner) = weak.upgrade() {
         drop(metrics.borrow_and_update());
-        // A damaged disk stops Raft, which reports it.
+        // Return without logging, because a damaged disk also stops Raft, and Raft reports the error.
         if inner.reject_if_stopped().is_err() || inner.advance_catch_up().await.is_err() {
             return;
         }
-        let RoleState { integrity, required_index, .. } = inner.abstention().standing;
+        let DurableRoleState { integrity, required_index, .. } = inner.abstention().standing;
         let abstains = integrity != Integrity::Intact || required_index > 0;
         if !abstains {
             report_at = Instant::now() + ABSTENTION_REPORT_INTERVAL;
@@ -67,8 +67,9 @@ impl Inner {
         self.abstention.lock()
     }
 
-    /// Stores a change to the role state after all log writes submitted so far, and only then applies the change.
-    async fn update_role_state(&self, change: impl FnOnce(&mut RoleState)) -> io::Result<()> {
+    /// Stores a change to the role state, ordered after all log writes submitted so far. The change takes effect in
+    /// memory only once it is stored.
+    async fn update_role_state(&self, change: impl FnOnce(&mut DurableRoleState)) -> io::Result<()> {
         let _one_at_a_time = self.storing.lock().await;
         let before = self.abstention().standing;
         let mut standing = before;
@@ -80,16 +81,18 @@ impl Inner {
         Ok(())
     }
 
-    /// On a server that started empty, stores the last index of the first leader's log before any entry is accepted.
+    /// If this server started with an empty disk, stores the last log index of the first leader that contacts it. The
+    /// index is stored before this server accepts any entry.
     pub(crate) async fn record_first_leader_index(self: &Arc<Self>, known: Option<LogId>) -> io::Result<()> {
         self.store.advance_readiness(Readiness::Behind);
         if !self.abstention().awaits_leader {
             return Ok(());
         }
         let inner = Arc::clone(self);
-        // Runs as a task, because the leader's request may time out before a slow disk finishes.
+        // Store the index in a separate task, because the leader's request may time out before a slow disk finishes the
+        // write.
         let stored = tokio::spawn(async move {
-            let require = |standing: &mut RoleState| {
+            let require = |standing: &mut DurableRoleState| {
                 if standing.required_index == 0 {
                     standing.required_index = known.map_or(0, |id| id.index);
                 }
@@ -114,7 +117,8 @@ impl Inner {
     async fn advance_catch_up(&self) -> io::Result<()> {
         let Abstention { standing, is_matched, .. } = *self.abstention();
         let is_leader = self.raft.server_metrics().borrow_watched().current_leader == Some(self.raft_id);
-        // No leader contacts the server that formed the cluster, but a leader has every committed entry.
+        // Stop waiting for a leader if this server is the leader. No leader ever contacts the server that formed the
+        // cluster, and a leader already has every committed entry.
         self.abstention().awaits_leader &= !is_leader;
         if standing.integrity == Integrity::Intact && !self.abstention().is_incomplete(self.log.newest_log_id()) {
             if !self.store.is_ready() {
@@ -128,7 +132,7 @@ impl Inner {
                 tracing::info!("this server has caught up with the cluster and can vote in Raft elections again");
             }
         } else if standing.integrity == Integrity::TornTail
-            && let Some(newest) = self.probe_voters().await
+            && let Some(newest) = self.probe_voters_last_log().await
         {
             self.abstention().newest_elsewhere = Some(newest);
         }
@@ -137,7 +141,8 @@ impl Inner {
         Ok(())
     }
 
-    /// Stores the membership facts that a repair needs. Skips an incomplete log, whose membership is outdated.
+    /// Stores the membership information that a repair needs. Does nothing if the log is incomplete, because the
+    /// membership in such a log is outdated.
     async fn record_membership(&self) -> io::Result<()> {
         self.update_role_state(|standing| {
             let stored = self.membership();
@@ -151,7 +156,7 @@ impl Inner {
     }
 
     /// The newest entry among the other voters, if all of them respond.
-    async fn probe_voters(&self) -> Option<Option<LogId>> {
+    async fn probe_voters_last_log(&self) -> Option<Option<LogId>> {
         let stored = self.membership();
         let probe = VoteRequest::<TypeConfig>::new(Vote::new(0, self.raft_id), None);
         let mut newest = None;

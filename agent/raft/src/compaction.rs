@@ -1,9 +1,9 @@
 //! Decides when log growth justifies a snapshot.
 //!
 //! A snapshot is due when the log exceeds both 4 MB and the size of the last snapshot. This bounds disk usage and write
-//! amplification to a small multiple of the state. A start that replays a long log also requests a snapshot, which
-//! speeds up the next start and frees space. On a small or nearly full disk, snapshots come earlier; see
-//! [`agent_core::disk_space`].
+//! amplification to a small multiple of the state. A server that replays a long log at startup also requests a
+//! snapshot, which speeds up the next startup and frees space. On a small or nearly full disk, snapshots come earlier;
+//! see [`agent_core::disk_space`].
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -20,8 +20,8 @@ use crate::disk::Health;
 /// The minimum log growth that justifies a snapshot, in bytes.
 const SNAPSHOT_LOG_GROWTH_THRESHOLD_BYTES: u64 = 4 << 20;
 
-/// The minimum log size at which a replay at startup may request a snapshot, in bytes. A large snapshot raises the
-/// threshold.
+/// The log size, in bytes, above which replaying the log at startup triggers a snapshot. The threshold is higher if the
+/// existing snapshot is large.
 const STARTUP_SNAPSHOT_THRESHOLD_BYTES: u64 = 256 << 10;
 
 /// How long after a snapshot the log is normally purged.
@@ -43,7 +43,8 @@ pub struct CompactionMeter {
     has_shrunk: AtomicBool,
     /// The last snapshot could not be written.
     has_failed: AtomicBool,
-    /// The expected deadline of the purge after the last snapshot. A slow follower can delay the purge further.
+    /// The time by which the log is expected to be purged after the last snapshot. A slow follower can delay the purge
+    /// beyond this time.
     purge_deadline: Mutex<Option<Instant>>,
     due: Notify,
     /// Signals that the disk may be short of space.
@@ -72,8 +73,8 @@ impl CompactionMeter {
         self.has_shrunk.store(true, Ordering::Relaxed);
     }
 
-    /// Returns and clears the deletion flag, which is set if a deletion occurred after both the last call and the last
-    /// snapshot.
+    /// Returns whether data was deleted since the last call or the last snapshot, whichever is later. Clears the
+    /// deletion flag.
     pub fn take_deletion_flag(&self) -> bool {
         self.has_shrunk.swap(false, Ordering::Relaxed)
     }
@@ -165,7 +166,7 @@ impl CompactionMeter {
         self.is_overdue.store(false, Ordering::Relaxed);
     }
 
-    /// Records the size of the log found after the snapshot at startup.
+    /// Records, at startup, the size of the log that follows the snapshot.
     pub fn record_initial_log(&self, bytes: u64) {
         let long = STARTUP_SNAPSHOT_THRESHOLD_BYTES.max(self.snapshot_bytes.load(Ordering::Relaxed) / 16);
         self.is_overdue.store(bytes > long, Ordering::Relaxed);

@@ -101,7 +101,7 @@ pub enum WriteError {
     /// The leader is short of disk space or memory. Nothing was written.
     #[error("the write was rejected: {0}")]
     Rejected(String),
-    /// The disk failed during the write, which takes effect if the disk recovers before the server stops.
+    /// The disk failed during the write. The write still takes effect if the disk recovers before the server stops.
     #[error("the write is not stored, but may take effect later: {0}")]
     Suspended(String),
 }
@@ -139,15 +139,15 @@ pub(crate) struct Inner {
     pub(crate) changing: tokio::sync::Mutex<()>,
     /// The snapshot that another server is sending.
     pub(crate) receiving: Mutex<Option<PartialSnapshot>>,
-    /// The time of the last contact with the leader, or when this server gained or lost leadership.
+    /// The time at which this server last had contact with the leader, or last gained or lost leadership.
     pub(crate) heard: Mutex<Option<Instant>>,
     /// Whether this server may vote.
     pub(crate) abstention: Mutex<Abstention>,
-    /// The lock that is held while the `RoleState` is written.
+    /// The lock that is held while the `DurableRoleState` is written.
     pub(crate) storing: tokio::sync::Mutex<()>,
     pub(crate) log: LogStore,
     pub(crate) admission: Admission,
-    /// The newest leader whose messages this server has rejected because its disk accepts no writes.
+    /// The newest leader (by vote) whose messages this server has rejected because the local disk accepts no writes.
     pub(crate) leader_hint: watch::Sender<Option<Vote>>,
     pub(crate) store: Arc<Store>,
     /// Whether this server is the only voter, is the leader, and has applied all entries from before its election.
@@ -169,11 +169,11 @@ impl fmt::Debug for Consensus {
 impl Consensus {
     /// Waits until a read of the local state is as fresh as `mode` requires.
     ///
-    /// Costs one atomic load while this server is the only voter. This fast path is safe for three reasons. No entry
-    /// commits without this server, so no other server can acknowledge a write. Each write is published before it is
-    /// acknowledged, so the store has every write acknowledged before this call. The voters change only through this
-    /// handle, which disables the fast path before it proposes the change. Without the fast path, concurrent callers
-    /// share one request to the leader.
+    /// While this server is the only voter, the call costs one atomic load. This fast path is safe for three reasons.
+    /// First, no entry commits without this server, so no other server can acknowledge a write. Second, each write is
+    /// visible in the store before it is acknowledged, so the store has every write acknowledged before this call.
+    /// Third, the set of voters changes only through this handle, which disables the fast path before it proposes the
+    /// change. When the fast path does not apply, concurrent callers share one request to the leader.
     ///
     /// # Errors
     /// [`ReadError`].
@@ -199,13 +199,14 @@ impl Consensus {
     }
 
     /// The current term, if this server was a candidate in it.
-    pub fn term_if_own_candidacy(&self) -> Option<u64> {
+    pub fn current_term_if_campaigned(&self) -> Option<u64> {
         let candidate = self.inner.raft.server_metrics().borrow_watched().vote.leader_id;
         (candidate.voted_for == self.inner.raft_id).then_some(candidate.term)
     }
 
     /// The time since the last contact with the leader; `None` if there was no contact since startup. On the leader,
-    /// this is zero, or the time since the leader lost its quorum.
+    /// the result is zero while the leader is in contact with a quorum, and otherwise the time since that contact was
+    /// lost.
     pub fn last_contact(&self) -> Option<Duration> {
         if self.inner.alone.load(Ordering::Acquire) {
             return Some(Duration::ZERO);
@@ -241,7 +242,7 @@ impl Consensus {
     }
 
     /// Waits until [`Consensus::leadership`] differs from `seen`. Stays pending once Raft has stopped.
-    pub async fn leadership_changed(&self, seen: &Leadership) -> Leadership {
+    pub async fn wait_for_leadership_change(&self, seen: &Leadership) -> Leadership {
         let (mut metrics, mut hint) = (self.inner.raft.server_metrics(), self.inner.leader_hint.subscribe());
         loop {
             drop(metrics.borrow_and_update());
@@ -267,7 +268,8 @@ impl Consensus {
         membership.nodes().filter_map(|(id, _)| self.server(membership, *id)).collect()
     }
 
-    /// The servers as recorded in the log's membership, with the names and addresses of the last [`Change::Add`].
+    /// The servers as recorded in the log's membership. Each server has the name and address from its last
+    /// [`Change::Add`].
     ///
     /// [`Change::Add`]: crate::Change::Add
     pub fn recorded_servers(&self) -> Vec<Server> {
@@ -297,7 +299,8 @@ impl Consensus {
 
     /// Triggers a snapshot, after which the earlier log is purged. This also happens automatically as the log grows.
     pub async fn compact(&self) {
-        // The trigger fails if Raft has stopped, which callers learn from `stopped`.
+        // Ignore the error: the trigger fails if Raft has stopped, and `wait_for_fatal_error` reports an unexpected
+        // stop.
         self.inner.raft.trigger().snapshot().await.ok();
     }
 
@@ -306,8 +309,8 @@ impl Consensus {
     /// No more writes are acknowledged, so the agent should exit. Stays pending after [`Consensus::shutdown`].
     pub async fn wait_for_fatal_error(&self) -> String {
         let mut metrics = self.inner.raft.server_metrics();
-        // This channel changes only with leadership and membership, so load does not wake it. It closes when Raft
-        // stops.
+        // Wait for the metrics channel to close, which happens when Raft stops. The channel is updated only when
+        // leadership or membership changes, so ordinary traffic does not wake this task.
         while metrics.changed().await.is_ok() {}
         if self.inner.shut_down.load(Ordering::Acquire) {
             std::future::pending::<()>().await;
@@ -322,7 +325,8 @@ impl Consensus {
     pub async fn shutdown(&self) {
         self.inner.shut_down.store(true, Ordering::Release);
         self.inner.alone.store(false, Ordering::Release);
-        // Raft may be blocked on a suspended write.
+        // Close the disk if writes are suspended, because Raft cannot shut down while it is blocked on a suspended
+        // write.
         let unblock = async {
             self.inner.admission.meter.health.until_suspended().await;
             self.inner.disk.close().await;
@@ -348,7 +352,8 @@ pub(crate) enum LeaderLocation {
 }
 
 impl Inner {
-    /// Returns a member with its current address. This server is returned as configured.
+    /// Returns a member with its current address. If the member is this server, the name and address come from the
+    /// local configuration.
     pub(crate) fn server(&self, membership: &Membership, id: u64) -> Option<Server> {
         let voter = is_voter(membership, id);
         if id == self.raft_id {
@@ -359,7 +364,8 @@ impl Inner {
 
     pub(crate) fn cluster_id(&self) -> u128 {
         let in_log = cluster_id_of(self.raft.server_metrics().borrow_watched().membership_config.membership());
-        // A server under repair has no log, but must neither join nor form another cluster.
+        // Fall back to the stored cluster ID: a server under repair has no log, but must neither join nor form another
+        // cluster.
         if in_log == 0 { self.abstention().standing.cluster } else { in_log }
     }
 
@@ -406,14 +412,15 @@ impl Inner {
             return Some(Duration::ZERO);
         }
         let acked = self.raft.data_metrics().borrow_watched().last_quorum_acked.map(|at| at.elapsed());
-        // A newly elected leader has no acknowledgments yet.
+        // Fall back to `heard`, because a newly elected leader has no acknowledgments yet.
         let heard = || self.heard.lock().map(|at| at.elapsed());
-        // A former leader's metrics are frozen while it cannot store its vote.
+        // During a disk fault, use the more recent of `acked` and `heard`, because Raft does not update a former
+        // leader's metrics until that server can store its vote.
         if self.disk_fault().is_some() { acked.into_iter().chain(heard()).min() } else { acked.or_else(heard) }
     }
 
-    /// The time without contact ([`Inner::time_without_contact`]) after which the leader counts as lost. The timeout is longer than
-    /// two elections, which allows for a split vote.
+    /// The time without contact ([`Inner::time_without_contact`]) after which the leader counts as lost. The timeout is
+    /// longer than two elections, which allows for a split vote.
     pub(crate) fn contact_timeout(&self) -> Duration {
         4 * self.timing.election_max
     }

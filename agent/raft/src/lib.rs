@@ -8,9 +8,9 @@
 //!                         +-> machine: agent_core::state::apply -> Store::publish -> response
 //! ```
 //!
-//! A follower stamps a write with an ID and a time, and forwards the write to the leader. For a read, the follower gets
-//! the leader's read index, shared by all concurrent reads, and responds from its own state once it has applied that
-//! index.
+//! A follower stamps a write with an ID and a time, and forwards the write to the leader. For a read, the follower
+//! requests the leader's read index; concurrent reads share one request. The follower responds from its own state once
+//! it has applied the log up to that index.
 //!
 //! # Invariants
 //!
@@ -19,7 +19,7 @@
 //! - Members are identified by node ID. The recorded address is used only if gossip has none.
 //! - A server that may have lost acknowledged entries does not vote, even after a restart. A new server therefore
 //!   becomes a voter only once it has the whole log.
-//! - A server never serves an empty state, or a state that is older than its state before a restart; see
+//! - A server never serves an empty state, and after a restart it never serves an older state than before; see
 //!   [`agent_core::store::Readiness`].
 //! - No write touches the only copy of acknowledged data, and everything read from disk is verified.
 //! - A [recovered](recover) server belongs to a new cluster and rejects the old members.
@@ -28,9 +28,10 @@
 //!
 //! # Storage
 //!
-//! A redb transaction writes 32 KiB for a 100-byte value, so a preallocated journal stores each batch in one block, and
-//! redb stores up to 256 batches at once. redb overwrites its header in place, so the header is kept in two manifests
-//! instead. That depends on redb's file layout: run `just disk-faults` after upgrading redb. See [`disk`].
+//! A redb transaction writes 32 KiB for a 100-byte value. Each batch therefore goes to one block of a preallocated
+//! journal first, and redb stores up to 256 batches at once. redb would overwrite its header in place, so the header is
+//! stored in the two copies of the manifest instead. Relocating the header depends on redb's file layout, so run
+//! `just disk-faults` after upgrading redb. See [`disk`].
 //!
 //! The `histogram` directory replaces a dependency of openraft that allocates 25 MB at startup.
 

@@ -18,7 +18,7 @@ use openraft::{LogState, OptionalSend, RaftLogReader};
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::compaction::CompactionMeter;
-use crate::disk::{Completion, Disk, Op, RoleState, write_durably};
+use crate::disk::{Completion, Disk, DurableRoleState, Op, write_durably};
 use crate::record::{decode_entry, decode_log_id, decode_vote, encode_entry, encode_log_id, encode_vote};
 use crate::trace;
 use crate::types::{Entry, LogId, Membership, Payload, TypeConfig, Vote};
@@ -32,7 +32,8 @@ const ENTRY_OVERHEAD_BYTES: usize = size_of::<(Entry, usize)>() + size_of::<Prop
 /// The maximum encoded size of the entries in one replication message. The first entry is always included.
 const MESSAGE_BYTES_MAX: usize = 1 << 20;
 
-/// How long the commit index must stay unchanged before it is written without waiting for another write.
+/// The commit index is normally stored together with the next write. If it stays unchanged for this long, it is written
+/// by itself.
 const COMMIT_SYNC_DELAY: Duration = Duration::from_secs(1);
 
 /// A summary of the entries that are in the log but not applied.
@@ -51,11 +52,12 @@ pub struct LogStore {
     log: Arc<Mutex<Log>>,
     meter: Arc<CompactionMeter>,
     /// The role state when the log was loaded.
-    pub(crate) initial_standing: RoleState,
+    pub(crate) initial_standing: DurableRoleState,
 }
 
 struct Log {
-    /// The newest entries with their encoded size, consecutive up to the last.
+    /// The newest entries, each with its encoded size. The entries are consecutive and end with the last entry of the
+    /// log.
     ring: VecDeque<(Entry, usize)>,
     ring_bytes: usize,
     /// The index of the ring's first entry, or of the next entry if the ring is empty.
@@ -64,7 +66,7 @@ struct Log {
     purged: Option<LogId>,
     vote: Option<Vote>,
     committed: Option<LogId>,
-    /// Whether [`sync_committed`] is running.
+    /// Whether [`sync_commit_index_when_idle`] is running.
     is_sync_scheduled: bool,
 }
 
@@ -105,8 +107,8 @@ impl LogStore {
         self.log().last
     }
 
-    /// Treats every entry as committed. That is correct for the only member of a cluster, which commits all its entries
-    /// as soon as it can store its vote.
+    /// Treats every entry as committed. This is correct if the server is the only member of its cluster, because such a
+    /// server commits all its entries as soon as it can store its vote.
     pub(crate) fn assume_committed(&self) {
         let mut log = self.log();
         log.committed = log.last;
@@ -227,9 +229,9 @@ impl Log {
     }
 }
 
-/// Writes the commit index once writes have paused. The new journal record also proves that the previous record was
-/// complete.
-async fn sync_committed(log: Weak<Mutex<Log>>, disk: Weak<dyn Disk>, mut seen: Option<LogId>) {
+/// Writes the commit index once writes have paused. The journal record that this write adds also proves that the
+/// previous journal record was written completely.
+async fn sync_commit_index_when_idle(log: Weak<Mutex<Log>>, disk: Weak<dyn Disk>, mut seen: Option<LogId>) {
     loop {
         tokio::time::sleep(COMMIT_SYNC_DELAY).await;
         let Some(log) = log.upgrade() else { return };
@@ -284,7 +286,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
                 return Ok(None);
             }
             let entries = log.entries(from, to, MESSAGE_BYTES_MAX).await?;
-            // A database page that is damaged while the server runs can hide entries without corrupting any entry.
+            // Check for missing entries. If a database page is damaged while the server runs, entries can disappear
+            // even though every returned entry is intact.
             let has_gap = entries.iter().zip(from..).any(|(entry, index)| entry.log_id.index != index);
             if (has_gap || entries.is_empty()) && log.log().is_in_log_range(from) {
                 return Err(io::Error::new(
@@ -330,7 +333,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.log().committed = Some(committed);
         self.disk.submit(Op::Committed(encode_log_id(committed)), Completion::detached()).await;
         if !std::mem::replace(&mut self.log().is_sync_scheduled, true) {
-            tokio::spawn(sync_committed(Arc::downgrade(&self.log), Arc::downgrade(&self.disk), Some(committed)));
+            tokio::spawn(sync_commit_index_when_idle(
+                Arc::downgrade(&self.log),
+                Arc::downgrade(&self.disk),
+                Some(committed),
+            ));
         }
         Ok(())
     }

@@ -27,9 +27,9 @@ use crate::types::{
     ApplyResponse, Entry, LogId, Payload, SharedProposal, Snapshot, SnapshotMeta, StoredMembership, TypeConfig,
 };
 
-/// An unfinished restore stops deferring snapshots once this many unrelated log entries have been applied since the
-/// restore's latest entry.
-const RESTORE_IDLE_ENTRIES_MAX: u64 = 10_000;
+/// The number of unrelated log entries after which an unfinished restore stops deferring snapshots. The entries are
+/// counted from the latest entry of the restore.
+const SNAPSHOT_DEFERRAL_ENTRIES_MAX: u64 = 10_000;
 
 /// The state machine, which is the only writer of the replicated state.
 pub struct Machine {
@@ -37,14 +37,14 @@ pub struct Machine {
     state: State,
     reached: Arc<Mutex<SnapshotMeta>>,
     snapshots: SnapshotStore,
-    /// Whether recording of the check history has started.
+    /// Whether the store has started to record health check transitions.
     has_noted: bool,
-    /// Whether the current batch has a deletion to report to the meter.
+    /// Whether the current batch contains a deletion that must be reported to the compaction meter.
     has_shrunk: bool,
     restore_thread: RestoreThread,
     /// The index of the last entry that belonged to a restore.
     restore_index: u64,
-    /// The newest disk format that has been requested since the start.
+    /// The newest disk format that this state machine has asked the disk to store since startup.
     format: u8,
 }
 
@@ -74,11 +74,14 @@ impl Machine {
 
     fn update_snapshot_deferral(&self) {
         let idle = self.lock_applied_meta().last_log_id.map_or(0, |id| id.index.saturating_sub(self.restore_index));
-        self.snapshots.meter.set_snapshots_paused(self.state.restoring.is_some() && idle < RESTORE_IDLE_ENTRIES_MAX);
+        self.snapshots
+            .meter
+            .set_snapshots_paused(self.state.restoring.is_some() && idle < SNAPSHOT_DEFERRAL_ENTRIES_MAX);
     }
 
-    /// Makes versions that lack `level` refuse the disk. Does not wait for the write, because a full disk must not stop
-    /// reads. The disk stores the format before any later entry or snapshot.
+    /// Raises the disk format, so that versions of lictor that do not support `level` refuse the disk. Does not wait
+    /// for the write, because a full disk must not stop reads. The disk stores the format before any later entry or
+    /// snapshot.
     async fn raise_format(&mut self, level: Level) {
         let format = format_for_level(level);
         if format > self.format {
@@ -156,7 +159,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
         }
         let level = self.state.level();
         self.raise_format(level).await;
-        // A restore restarts the check history.
+        // Clear `has_noted` after a restore, so that the recording of health check transitions starts again.
         self.has_noted &= !touched.contains(&Topic::Everything);
         self.update_snapshot_deferral();
         self.store.publish(self.state.clone(), &Vec::from_iter(touched));
@@ -166,8 +169,9 @@ impl RaftStateMachine<TypeConfig> for Machine {
         let is_lone = answers.len() == 1;
         answers.into_iter().for_each(|(responder, answer)| responder.send(answer));
         if is_lone {
-            // Yield so that this thread responds to a lone writer immediately. Otherwise Raft, which is notified next,
-            // would run first, and the response would wait for another thread to wake.
+            // Exactly one writer is waiting. Yield, so that this thread sends that writer's response immediately.
+            // Otherwise the thread would run Raft first, because Raft is notified next, and the response would wait
+            // until another thread wakes up.
             tokio::task::yield_now().await;
         }
         Ok(())

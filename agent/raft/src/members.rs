@@ -29,8 +29,8 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 pub enum Change {
     /// Adds a server as a non-voter, or updates its name or address.
     ///
-    /// If another server is recorded at the same address, that record must be outdated. The other server is removed
-    /// first, unless it is known to have moved.
+    /// If the membership lists another server at the same address, that record is assumed to be outdated. The other
+    /// server is removed first, unless it is known to have moved.
     Add(Server),
     /// Makes a non-voter a voter, once it has caught up.
     Promote(String),
@@ -78,15 +78,16 @@ pub(crate) enum ChangeResponse {
 }
 
 impl Consensus {
-    /// Forms a cluster of `servers`, which must include this server. Each server calls this method with the same set,
-    /// repeatedly until [`Consensus::servers`] is not empty.
+    /// Forms a cluster of `servers`, which must include this server. Every server calls this method with the same set,
+    /// and repeats the call while [`Consensus::servers`] is empty.
     ///
     /// Only the server with the lowest Raft ID writes anything, so that servers that disagree about the set cannot form
     /// two clusters with one ID. That server chooses the cluster ID, and the others replicate from it. Returns whether
     /// this server formed the cluster.
     ///
     /// # Errors
-    /// [`ChangeError::Refused`] if this server is not among `servers`, [`ChangeError::Unknown`] if Raft has stopped.
+    /// Returns [`ChangeError::Refused`] if this server is not among `servers`, and [`ChangeError::Unknown`] if Raft has
+    /// stopped.
     pub async fn bootstrap(&self, servers: &[Server]) -> Result<bool, ChangeError> {
         let lowest = servers.iter().map(|server| raft_id(&server.id)).min();
         if !servers.iter().any(|server| raft_id(&server.id) == self.inner.raft_id) {
@@ -104,7 +105,7 @@ impl Consensus {
     /// Changes the membership. A follower forwards the change to the leader.
     ///
     /// # Errors
-    /// [`ChangeError`].
+    /// Returns a [`ChangeError`] if the change fails or its outcome is unknown.
     pub async fn change(&self, change: &Change) -> Result<(), ChangeError> {
         let mut hold = LeaderWait::new(self.inner.hold_time);
         loop {
@@ -133,7 +134,7 @@ impl Consensus {
     /// writes, but serves only stale reads.
     ///
     /// # Errors
-    /// [`ChangeError`].
+    /// Returns a [`ChangeError`] if the removal fails or its outcome is unknown.
     pub async fn remove_self_from_cluster(&self) -> Result<(), ChangeError> {
         if self.servers().len() < 2 {
             return Ok(());
@@ -145,7 +146,8 @@ impl Consensus {
     /// Transfers leadership before a shutdown, which saves the cluster an election timeout.
     ///
     /// # Errors
-    /// [`ChangeError`]; this server may still be the leader.
+    /// Returns a [`ChangeError`] if the transfer fails or its outcome is unknown. This server may then still be the
+    /// leader.
     pub async fn step_down(&self) -> Result<(), ChangeError> {
         let has_heirs = self.servers().iter().any(|server| server.voter && server.id != self.inner.server.id);
         match self.leadership().is_self && has_heirs {
@@ -177,7 +179,8 @@ pub(crate) async fn initialize(raft: &Raft, servers: &[Server], cluster: u128) -
     let nodes: BTreeMap<_, _> =
         servers.iter().map(|server| (raft_id(&server.id), ServerNode::new(server, cluster))).collect();
     match raft.initialize(nodes).await {
-        // `NotAllowed` means that an earlier start already stored a vote, and the election continues from there.
+        // Treat `NotAllowed` as success: an earlier start already stored a vote, and the election continues from that
+        // vote.
         Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
         Err(RaftError::APIError(error)) => Err(ChangeError::Refused(error.to_string())),
         Err(RaftError::Fatal(_)) => Err(ChangeError::Unknown),
@@ -222,11 +225,11 @@ impl Inner {
         }
     }
 
-    /// Completes a joint configuration left by a leader that failed mid-change. Until then, both the old and the new
-    /// voters must agree.
+    /// Completes a joint configuration that a failed leader left behind. Until the configuration is completed, every
+    /// decision needs a quorum of both the old and the new voters.
     ///
-    /// Raft could start the next change from the joint configuration, but might reach a membership that excludes the
-    /// leader, which Raft cannot handle.
+    /// Raft could start the next change directly from the joint configuration. However, the resulting membership might
+    /// exclude the leader, and Raft cannot handle such a membership.
     pub(crate) async fn finish_joint_configuration(&self) -> ChangeStepResult {
         let membership = self.membership();
         let voters = membership.membership().get_joint_config();
@@ -278,9 +281,9 @@ impl Inner {
         self.propose_change(&stored, ChangeMembers::AddVoterIds(BTreeSet::from([id])), true).await
     }
 
-    /// Waits until a server has the whole current log. A server that lacks entries abstains, so promoting it would
-    /// raise the quorum without adding a vote. Autopilot's `max_trailing_logs` does not prevent that: while the log is
-    /// short, it accepts even an empty server.
+    /// Waits until a server has the whole current log. A server that lacks entries does not vote, so promoting that
+    /// server would raise the quorum without adding a vote. Autopilot's `max_trailing_logs` check is not enough,
+    /// because even a server with no entries passes it while the log is short.
     async fn wait_for_replication(&self, id: u64, name: &str) -> ChangeStepResult {
         let (target, mut hold) = (self.log.newest_log_id(), LeaderWait::new(4 * self.timing.election_max));
         loop {
@@ -325,7 +328,7 @@ impl Inner {
         }
         if id == self.raft_id {
             self.transfer_leadership_to(None).await?;
-            // The new leader makes the change.
+            // Return `NotLeader`, so that the change is retried on the new leader.
             return Err(ChangeStepError::NotLeader);
         }
         Ok(())
@@ -340,7 +343,8 @@ impl Inner {
         if !is_voter(self.membership().membership(), id) {
             return Err(refused_change_error(format!("server {name} is not a voter")));
         }
-        // A transfer cannot be taken back: if the target does not win, the cluster has no leader until an election.
+        // First check that the target responds and has the whole log, because a transfer cannot be undone. If the
+        // target does not win, the cluster has no leader until the next election.
         self.wait_for_response(id, name).await?;
         self.wait_for_replication(id, name).await?;
         match self.hand_over_leadership(Some(id)).await? == id {
@@ -364,8 +368,8 @@ impl Inner {
         }
     }
 
-    /// Transfers leadership to `to`, or else to the most up-to-date voter. Returns the new leader, which can be another
-    /// server.
+    /// Transfers leadership to `to`, or to the most up-to-date voter if `to` is `None`. Returns the new leader, which
+    /// may differ from the requested server.
     async fn hand_over_leadership(&self, to: Option<u64>) -> Result<u64, ChangeStepError> {
         let Some(to) = to.or_else(|| self.most_up_to_date_voter()) else {
             return Err(refused_change_error("there is no other voter to transfer leadership to".to_owned()));
@@ -410,7 +414,7 @@ impl Inner {
         }
     }
 
-    /// Proposes a change to the membership `from`, on condition that `from` is still the current membership.
+    /// Proposes `change`, on condition that `from` is still the current membership.
     async fn propose_change(
         &self,
         from: &StoredMembership,

@@ -57,14 +57,16 @@ pub type ResponseFuture<'a> = BoxFuture<'a, Result<Vec<u8>, TransportError>>;
 pub trait Transport: Send + Sync + 'static {
     /// Sends `body` to `target` and returns the response from its [`crate::Consensus::handle`].
     ///
-    /// Raft applies its own timeout and drops the future. Bodies have at most [`crate::wire::MESSAGE_BYTES_MAX`] bytes.
+    /// Raft applies its own timeout, and drops the future when that timeout expires. Bodies have at most
+    /// [`crate::wire::MESSAGE_BYTES_MAX`] bytes.
     ///
     /// # Errors
-    /// [`TransportError`]. `Unreachable` and `Refused` guarantee that the message had no effect, so writes are retried.
+    /// Returns a [`TransportError`] if the message gets no response. `Unreachable` and `Refused` guarantee that the
+    /// message had no effect, so writes are retried after those errors.
     fn call<'a>(&'a self, target: &'a Server, rpc: Rpc, body: Vec<u8>) -> ResponseFuture<'a>;
 
-    /// Returns the address that the server with this node ID currently advertises. With `None`, the address in the
-    /// membership is used, which is stale if the server has moved.
+    /// Returns the address that the server with this node ID currently advertises. If the result is `None`, the caller
+    /// uses the address in the membership, which is stale if the server has moved.
     fn address_of(&self, _node_id: &str) -> Option<SocketAddr> {
         None
     }
@@ -160,7 +162,8 @@ impl Peer {
         let answer = call(&*self.transport, self.envelope, &self.server, rpc, message);
         match tokio::time::timeout(limit, answer).await.unwrap_or(Err(CallError::Timeout)) {
             Ok(answer) => Ok(answer),
-            // A rejection tends to persist for a while, so report it as unreachable to make Raft back off.
+            // A server that rejects one message tends to keep rejecting for a while, so report the server as
+            // unreachable to make Raft back off.
             Err(CallError::NotSent(error) | CallError::Refused(error)) => Err(Unreachable::new(&error).into()),
             Err(CallError::Lost(error)) => Err(NetworkError::new(&error).into()),
             Err(CallError::Timeout) => {

@@ -1,6 +1,6 @@
 //! Counts the leader's proposals in flight, and blocks new ones during a leadership transfer.
 //!
-//! The cost is two atomic additions per write.
+//! Counting costs two atomic additions per write.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn draining_ends_immediately_with_no_proposals_in_flight() {
+    async fn draining_ends_immediately_if_no_proposals_are_in_flight() {
         let proposals = Proposals::default();
         let (_one, _two) = (proposals.block_new_proposals(), proposals.block_new_proposals());
         proposals.wait_until_drained().await;

@@ -73,7 +73,8 @@ impl Inner {
                 self.store.advance_readiness(Readiness::Ready);
                 Some(Ok(()))
             }
-            // Raft stopped before it applied the entry, and may not have reported why yet.
+            // Raft stopped before it applied the entry. If Raft has not reported the cause yet, return `None` so that
+            // the caller retries.
             Ok(Err(_)) => self.check_running().err().map(Err),
             Err(_) => None,
         }
@@ -83,7 +84,7 @@ impl Inner {
     pub(crate) async fn read_index(&self, mode: ReadMode) -> Result<Option<LogId>, ReadError> {
         let lease = self.timing.election_max;
         let option = match mode {
-            // Use less than the lease that followers grant, to tolerate a 25% difference in clock rates.
+            // Use only 75% of the lease that followers grant, to tolerate a 25% difference in clock rates.
             ReadMode::Lease => LinearizerOption::new(Some(lease * 3 / 4), true),
             ReadMode::Quorum => LinearizerOption::new(Some(std::time::Duration::ZERO), true),
         };

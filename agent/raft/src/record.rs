@@ -1,8 +1,8 @@
 //! The stored encoding of Raft records.
 //!
-//! Every record is `[version][postcard]` of a type defined here, so upgrading openraft or redb cannot change a file's
-//! meaning. Fields and variants are only appended, under a new version, and tests pin the bytes. A record that does not
-//! parse is an error.
+//! Every record is a version byte followed by the postcard encoding of a type that is defined here. Upgrading openraft
+//! or redb therefore cannot change a file's meaning. New fields and variants are only ever appended, and require a new
+//! version. Tests pin the encoded bytes. A record that does not parse is an error.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -44,7 +44,8 @@ struct EntryHead {
     payload: PayloadRecord,
 }
 
-/// The part of an entry after its ID. A proposal follows the head as `[command version][postcard]`.
+/// The part of an entry after its ID. For `Proposal`, the proposal itself follows this record as
+/// `[command version][postcard]`.
 #[derive(Serialize, Deserialize)]
 enum PayloadRecord {
     Blank,
@@ -135,7 +136,7 @@ fn decode_membership(MembershipRecord { voters, servers }: MembershipRecord, res
     if voters.is_empty() {
         return Ok(Membership::default());
     }
-    let cluster = decode_cluster(rest)?;
+    let cluster = decode_cluster_id(rest)?;
     let voters = voters.into_iter().map(|set| set.into_iter().collect::<BTreeSet<_>>()).collect();
     let nodes: BTreeMap<u64, ServerNode> = servers
         .into_iter()
@@ -144,16 +145,16 @@ fn decode_membership(MembershipRecord { voters, servers }: MembershipRecord, res
     Membership::new(voters, nodes).map_err(|why| damaged_record_error("membership", why))
 }
 
-/// Appends the cluster ID to a record with a membership. Zero is omitted, so that records from before cluster IDs
-/// existed keep their encoding.
-fn encode_cluster(cluster: u128, bytes: Vec<u8>) -> Vec<u8> {
+/// Appends the cluster ID to a record that contains a membership. A zero ID is omitted, so that old records without a
+/// cluster ID keep their encoding.
+fn append_cluster_id(cluster: u128, bytes: Vec<u8>) -> Vec<u8> {
     match cluster {
         0 => bytes,
         cluster => postcard::to_extend(&cluster, bytes).expect("an integer is serializable"),
     }
 }
 
-fn decode_cluster(rest: &[u8]) -> io::Result<u128> {
+fn decode_cluster_id(rest: &[u8]) -> io::Result<u128> {
     match rest {
         [] => Ok(0),
         rest => postcard::from_bytes(rest).map_err(|why| damaged_record_error("cluster id", why)),
@@ -188,7 +189,7 @@ pub(crate) fn encode_entry(entry: &Entry) -> Bytes {
     match &entry.payload {
         Payload::Blank => {}
         Payload::Normal(SharedProposal(proposal)) => bytes.extend_from_slice(&proposal.encode()),
-        Payload::Membership(membership) => bytes = encode_cluster(cluster_id_of(membership), bytes),
+        Payload::Membership(membership) => bytes = append_cluster_id(cluster_id_of(membership), bytes),
     }
     bytes.into()
 }
@@ -215,7 +216,7 @@ pub(crate) fn encode_snapshot_head(head: &SnapshotHead) -> Bytes {
         chunks: *chunks,
         size_bytes: *size_bytes,
     };
-    encode_cluster(cluster_id_of(last_membership.membership()), encode(&record)).into()
+    append_cluster_id(cluster_id_of(last_membership.membership()), encode(&record)).into()
 }
 
 pub(crate) fn decode_snapshot_head(bytes: &[u8]) -> io::Result<SnapshotHead> {

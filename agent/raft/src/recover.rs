@@ -3,8 +3,9 @@
 //! The whole log is applied, including entries not known to be committed, because the lost servers may have committed
 //! them. The result becomes a snapshot with this server as the only member, and the log is discarded.
 //!
-//! **The cluster gets a new ID.** Old members may return, even a quorum of them, with conflicting entries at the same
-//! indexes. The new ID makes both sides reject each other's messages, and the leader does not add the old members.
+//! **The cluster gets a new ID.** Old members may return with conflicting entries at the same indexes, and may even
+//! form a quorum. Because of the new ID, the old and the new cluster reject each other's messages, and the new leader
+//! does not add the old members.
 //!
 //! Only one server is recovered, because logs that end at different points are different histories. The others join
 //! with empty data directories.
@@ -21,7 +22,7 @@ use openraft::storage::RaftLogStorage;
 
 use crate::Server;
 use crate::compaction::CompactionMeter;
-use crate::disk::{Disk, Integrity, Op, RoleState, snapshot_data, write_durably};
+use crate::disk::{Disk, DurableRoleState, Integrity, Op, snapshot_data, write_durably};
 use crate::log::LogStore;
 use crate::snapshot::SnapshotStore;
 use crate::types::{LogId, Membership, Payload, ServerNode, SharedProposal, SnapshotMeta, StoredMembership, Vote};
@@ -87,7 +88,7 @@ impl SurvivingServer {
     /// Reads the log and state of the server `node_id` from `disk`, without changing them.
     ///
     /// # Errors
-    /// [`RecoverError`].
+    /// Returns a [`RecoverError`] if the disk cannot be read or the server cannot be recovered from it.
     pub async fn examine(disk: Arc<dyn Disk>, node_id: &str) -> Result<SurvivingServer, RecoverError> {
         let meter = Arc::new(CompactionMeter::default());
         let snapshots = SnapshotStore::load(disk.clone(), meter.clone()).await?;
@@ -136,14 +137,14 @@ impl SurvivingServer {
     /// Makes the server the only member of `cluster`, which must be a new ID. The disk can be closed afterwards.
     ///
     /// # Errors
-    /// The disk failed: run the recovery again.
+    /// Returns an error if the disk fails. In that case, run the recovery again.
     pub async fn recover(self, cluster: u128) -> io::Result<()> {
         let (mut log, disk) = (self.log.clone(), self.disk.clone());
         let at = self.write_single_member_snapshot(cluster).await?;
-        // A crash before this point is harmless, because startup also discards a log that ends before the snapshot.
+        // A crash before this purge is harmless, because startup also discards a log that ends before the snapshot.
         log.purge(at).await?;
         // Reset the role state last, so that a damaged server never votes in its old cluster.
-        let standing = RoleState { cluster, has_other_voters: Some(false), ..RoleState::default() };
+        let standing = DurableRoleState { cluster, has_other_voters: Some(false), ..DurableRoleState::default() };
         write_durably(&*disk, Op::Standing(standing)).await
     }
 

@@ -1,7 +1,8 @@
 //! The thread that applies entries while a restore is staged.
 //!
-//! The allocator releases memory promptly only if the thread that allocated it frees it. On a thread pool, the staged
-//! chunks would stay resident while the new state is built, which doubles the peak memory.
+//! A dedicated thread is used because the allocator releases memory promptly only if the memory is allocated and freed
+//! on the same thread. On a thread pool, the staged chunks would stay resident while the new state is built, which
+//! would double the peak memory.
 
 use std::io;
 use std::sync::mpsc::{SyncSender, sync_channel};
@@ -23,7 +24,7 @@ impl RestoreThread {
         }
         let jobs = self.0.take().map_or_else(spawn, Ok)?;
         let (tx, rx) = oneshot::channel();
-        // If the job is not accepted, `tx` is dropped and `rx` reports that.
+        // Ignore a send error: if the job is not accepted, `tx` is dropped and `rx` returns an error below.
         let _ = self.0.insert(jobs).try_send(Box::new(move || drop(tx.send(work()))));
         rx.await.map_err(|_| io::Error::other("could not restore the snapshot because of an internal error"))
     }

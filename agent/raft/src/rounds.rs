@@ -1,7 +1,8 @@
 //! Batches concurrent identical requests into rounds that share one result.
 //!
-//! A request that arrives during a round waits for the next round, because an earlier result would be too old for a
-//! linearizable read. Any number of concurrent reads therefore costs at most two round trips to the leader.
+//! A request that arrives during a round waits for the next round, because the result of the current round could be too
+//! old for a linearizable read. However many reads are concurrent, each read therefore waits for at most two round
+//! trips to the leader.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -31,8 +32,8 @@ impl<T> Default for RequestBatcher<T> {
 }
 
 impl<T: Clone + Send + 'static> RequestBatcher<T> {
-    /// Waits for the result of a round that starts after this call. `ask` makes one attempt and returns `None` to be
-    /// retried.
+    /// Waits for the result of a round that starts after this call. `ask` makes one attempt, and is called again if it
+    /// returns `None`.
     ///
     /// Retries stop once no caller is waiting. Returns `None` if the task that runs the rounds has died.
     pub(crate) async fn join_next_round<A>(self: &Arc<Self>, ask: impl Fn() -> A + Send + 'static) -> Option<T>
@@ -56,7 +57,8 @@ impl<T: Clone + Send + 'static> RequestBatcher<T> {
     }
 }
 
-/// A guard for the task that runs the rounds. It lets the next caller start a new task, no matter how this task ends.
+/// A guard for the task that runs the rounds. Even if that task ends abnormally, the guard ensures that the next caller
+/// can start a new task.
 struct RoundTaskGuard<T> {
     rounds: Arc<RequestBatcher<T>>,
     /// Whether the task finished normally.
@@ -87,8 +89,8 @@ where
             asking.append(&mut waiting.next);
             asking.retain(|sender: &oneshot::Sender<T>| !sender.is_closed());
             if asking.is_empty() {
-                // Clear the flag under the same lock as the check, so that a caller cannot join in between and be
-                // missed.
+                // Clear `running` while still holding the lock. Otherwise a caller could join after the `is_empty`
+                // check and never get a result.
                 waiting.running = false;
                 drop(waiting);
                 runner.done = true;
@@ -97,7 +99,7 @@ where
         }
         match ask().await {
             Some(answer) => {
-                // A caller may have stopped waiting.
+                // Ignore send errors, because a caller may have stopped waiting.
                 asking.drain(..).for_each(|sender| drop(sender.send(answer.clone())));
                 backoff.reset();
             }

@@ -13,7 +13,7 @@ use openraft::errors::RaftError;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
 use tokio::time::Instant;
 
-use crate::catch_up::is_probe;
+use crate::catch_up::is_last_log_probe;
 use crate::consensus::{Consensus, Inner, ReadError, ReadMode, WriteError, describe_fatal_error};
 use crate::disk::{SnapshotData, Spool};
 use crate::snapshot::{RESERVED_FREE_SPACE_BYTES, run_off_runtime};
@@ -89,9 +89,9 @@ impl Inner {
         }
     }
 
-    /// Rejects messages while the disk accepts no writes, because they would pile up in Raft. The server still tracks
-    /// the leader. Once the cluster commits further entries, the server stops using its local state, because those
-    /// entries may delete tokens.
+    /// Rejects messages while the disk accepts no writes, because the messages would pile up in Raft. The server still
+    /// uses the rejected messages to track the leader. Once the cluster commits entries that this server has not
+    /// applied, the server stops using its local state, because those entries may delete ACL tokens.
     fn check_disk(&self, rpc: Rpc, body: &[u8]) -> Result<(), RpcRejection> {
         let Some(fault) = self.disk_fault() else { return Ok(()) };
         if matches!(rpc, Rpc::Append | Rpc::Heartbeat) {
@@ -126,8 +126,8 @@ impl Inner {
                 let vote = request.vote;
                 let known = request.leader_commit.max(request.prev_log_id);
                 self.record_first_leader_index(known).await.map_err(disk_failure_rejection)?;
-                // Record contact first, so that the contact time is current when watchers learn of the leader. Record
-                // contact again afterwards, because the disk may be slow.
+                // Record contact with the leader before the append, so that the contact time is current when watchers
+                // learn of the leader. Record contact again after the append, because the disk may be slow.
                 self.record_contact_if_current(&vote);
                 let answer = raft.append_entries(request).await.map_err(stopped_rejection)?;
                 self.abstention().is_matched |= matches!(answer, AppendEntriesResponse::Success);
@@ -135,22 +135,22 @@ impl Inner {
                 Ok(encode_response(&answer))
             }
             Rpc::Vote => {
-                let request = self.accept_vote_request(body)?;
+                let request = self.decode_and_check_vote_request(body)?;
                 let response = raft.vote(request).await.map_err(stopped_rejection)?;
-                // An empty server votes only while the cluster forms. It is then a founding member, and has lost no
-                // entries.
+                // Stop waiting for a leader if the vote was granted. A server with an empty log votes only while the
+                // cluster is forming, so this server is a founding member and has lost no entries.
                 self.abstention().awaits_leader &= !response.vote_granted;
                 Ok(encode_response(&response))
             }
-            Rpc::PreVote if is_probe(&decode_message(body)?) => {
-                // Report no last entry if the log is incomplete. This server then cannot win an election, so the sender
-                // must not wait for it.
+            Rpc::PreVote if is_last_log_probe(&decode_message(body)?) => {
+                // Report no last entry if the log is incomplete. With an incomplete log, this server cannot win an
+                // election, so the sender must not wait for this server to become the leader.
                 let last = self.log.newest_log_id().filter(|last| !self.abstention().is_incomplete(Some(*last)));
                 let vote = raft.server_metrics().borrow_watched().vote;
                 Ok(encode_response(&VoteResponse::<TypeConfig>::new(vote, last, false)))
             }
             Rpc::PreVote => {
-                let request = self.accept_vote_request(body)?;
+                let request = self.decode_and_check_vote_request(body)?;
                 raft.pre_vote(request).await.map(|answer| encode_response(&answer)).map_err(stopped_rejection)
             }
             Rpc::TransferLeader if !self.may_campaign() => Err(RpcRejection::Abstains),
@@ -183,7 +183,7 @@ impl Inner {
     }
 
     /// Decodes a vote request, and rejects it if this server abstains.
-    fn accept_vote_request(&self, body: &[u8]) -> Result<VoteRequest<TypeConfig>, RpcRejection> {
+    fn decode_and_check_vote_request(&self, body: &[u8]) -> Result<VoteRequest<TypeConfig>, RpcRejection> {
         let request: VoteRequest<TypeConfig> = decode_message(body)?;
         let own = self.log.newest_log_id();
         if self.abstention().may_vote(own, request.last_log_id) { Ok(request) } else { Err(RpcRejection::Abstains) }
@@ -225,8 +225,8 @@ impl Inner {
             Progress::Complete(snapshot) => snapshot,
         };
         let raft = self.raft.clone();
-        // Install in a separate task, because the installation must not be canceled midway and Raft panics on an
-        // inconsistent snapshot.
+        // Install the snapshot in a separate task for two reasons: the installation must not be canceled midway, and
+        // Raft panics on an inconsistent snapshot.
         let install = tokio::spawn(async move { raft.install_full_snapshot(vote, Snapshot { meta, snapshot }).await });
         match install.await {
             Ok(Ok(response)) => Ok(ChunkResponse::Whole(response)),

@@ -1,8 +1,9 @@
 //! Builds, stores and tracks Raft snapshots.
 //!
-//! Cloning the state copies no data, so entries are applied while the clone is encoded. Chunks share the log's write
-//! queue, and only the last operation activates the snapshot, so an earlier crash leaves the previous snapshot in
-//! place. A snapshot that cannot be written is retried later, because returning an error would stop Raft.
+//! A snapshot is built from a clone of the state. Cloning copies no data, so Raft can keep applying entries while the
+//! clone is encoded. The snapshot's chunks go through the log's write queue. Only the last operation activates the
+//! snapshot, so a crash before that operation leaves the previous snapshot in place. A snapshot that cannot be written
+//! is retried later, because returning an error would stop Raft.
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -24,7 +25,8 @@ use crate::types::{Snapshot, SnapshotMeta, TypeConfig};
 /// The delay before a snapshot that could not be written is tried again.
 pub(crate) const SNAPSHOT_WRITE_RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// The space that a snapshot leaves free, for the database transaction that activates it.
+/// The disk space that must stay free after a snapshot is written, for the database transaction that activates the
+/// snapshot.
 pub(crate) const RESERVED_FREE_SPACE_BYTES: u64 = 64 << 10;
 
 /// The store of the current snapshot on the disk. Clones share the store.
@@ -33,9 +35,9 @@ pub(crate) struct SnapshotStore {
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) meter: Arc<CompactionMeter>,
     head: Arc<Mutex<Option<SnapshotHead>>>,
-    /// The lock that a writer holds from checking the stored snapshot until its last op. Without the lock, a snapshot
-    /// that is received during a build could delete that build's chunks. The built snapshot could also replace a newer
-    /// received snapshot.
+    /// A lock that serializes snapshot writers. A writer takes the lock before it checks the stored snapshot, and holds
+    /// it through its last op. Without the lock, a snapshot from the leader could delete the chunks of a snapshot that
+    /// is being built locally. A locally built snapshot could also replace a newer snapshot from the leader.
     writing: Arc<tokio::sync::Mutex<()>>,
     /// Whether reading the stored snapshot has failed.
     is_unreadable: Arc<AtomicBool>,
@@ -65,7 +67,8 @@ impl SnapshotStore {
 
     /// Stores the leader's snapshot, retrying until the disk accepts it.
     pub(crate) async fn store_received_snapshot(&self, meta: &SnapshotMeta, data: &SnapshotData) -> io::Result<()> {
-        // At startup, Raft installs the snapshot that is already stored, so nothing needs to be written.
+        // Write nothing if the snapshot is already stored. This happens at startup, when Raft installs the stored
+        // snapshot.
         while !self.has_snapshot_covering(meta) {
             self.disk.refresh().await;
             let kept = match self.check_space(data.size_bytes()) {
@@ -109,7 +112,8 @@ impl SnapshotStore {
     }
 
     pub(crate) async fn current(&self) -> io::Result<Option<Snapshot>> {
-        // Read the head from the disk too: the cached head is stale if a newer snapshot is being stored.
+        // Read the snapshot's metadata from the disk together with its data. The copy in `self.head` is stale while a
+        // newer snapshot is being stored.
         let Some(StoredSnapshot { record, data }) = self.disk.read_snapshot().await? else { return Ok(None) };
         let head = decode_snapshot_head(&record)?;
         if data.size_bytes() != head.size_bytes {
@@ -211,7 +215,7 @@ impl Write for ChunkWriter {
     fn flush(&mut self) -> io::Result<()> {
         let sent = self.sender.blocking_send(Bytes::from(self.piece.as_slice()));
         self.piece.clear();
-        // The receiver failed, and reports its own error.
+        // A send error means that the receiver has failed. The receiver reports the actual cause.
         sent.map_err(|_| disk_closed_error())
     }
 }
@@ -255,7 +259,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
                 if self.store.meter.record_snapshot_failure() {
                     tracing::warn!(%error, "could not write a Raft snapshot; the log grows until a retry succeeds");
                 }
-                // Raft ignores a snapshot that covers no entries.
+                // Return empty metadata instead of an error. Raft ignores a snapshot that covers no entries.
                 SnapshotMeta::default()
             }
             Err(error) => return Err(error),

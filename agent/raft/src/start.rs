@@ -29,7 +29,8 @@ use crate::proposals::Proposals;
 use crate::snapshot::{SNAPSHOT_WRITE_RETRY_DELAY, SnapshotStore};
 use crate::types::{Membership, TypeConfig, is_sole_voter, raft_id};
 
-/// The timeout for transferring a whole snapshot. Chunks that have arrived by then are not resent.
+/// The timeout for transferring a whole snapshot. A retry after this timeout does not resend the chunks that have
+/// already arrived.
 const SNAPSHOT_TIMEOUT_MS: u64 = 600_000;
 
 /// The timeout for a single voter to elect itself and apply its log. Only a hung disk exceeds it.
@@ -38,7 +39,7 @@ const SELF_ELECTION_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long startup waits for Raft once the disk has stopped accepting writes.
 const DISK_FAULT_GRACE_PERIOD: Duration = Duration::from_millis(100);
 
-/// The interval between requests for a snapshot that is still due.
+/// The interval at which the request for a snapshot is repeated while the snapshot is still due.
 const SNAPSHOT_REQUEST_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Generates a proposal's random ID and its wall time in milliseconds since the Unix epoch.
@@ -47,7 +48,7 @@ pub type ProposalStampFn = Arc<dyn Fn() -> (u128, u64) + Send + Sync>;
 /// Heartbeat and election timing. A single server never waits for either.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
-    /// The heartbeat interval. Must exceed 4/3 of a round trip including a flush.
+    /// The heartbeat interval. It must exceed 4/3 of the round-trip time, including the time for a disk flush.
     pub heartbeat: Duration,
     /// The minimum election timeout.
     pub election_min: Duration,
@@ -121,7 +122,7 @@ impl Consensus {
     /// published its snapshot and the entries it knows to be committed, and has set the [`Readiness`] accordingly.
     ///
     /// # Errors
-    /// [`StartError`]; the disk is closed again.
+    /// Returns a [`StartError`] if Raft cannot start. The disk is closed in that case.
     pub async fn start(config: Config) -> Result<Consensus, StartError> {
         let disk = config.disk.clone();
         let started = start(config).await;
@@ -138,7 +139,9 @@ async fn start(config: Config) -> Result<Consensus, StartError> {
     let meter = Arc::new(CompactionMeter::new(disk.health()));
     let snapshots = SnapshotStore::load(disk.clone(), meter.clone()).await.map_err(StartError::Disk)?;
     let log = LogStore::load(disk.clone(), meter.clone()).await.map_err(StartError::Disk)?;
-    if meter.health.fault().is_some() && is_only_member(&snapshots, &log, id).await.map_err(StartError::Disk)? {
+    if meter.health.fault().is_some()
+        && is_sole_member_with_complete_log(&snapshots, &log, id).await.map_err(StartError::Disk)?
+    {
         // This server cannot elect itself while its disk is not writable. Apply the whole log now, so that reads see
         // every acknowledged write in the meantime.
         log.assume_committed();
@@ -154,16 +157,16 @@ async fn start(config: Config) -> Result<Consensus, StartError> {
     // The newest membership in the log applies, whether or not it is committed.
     let membership = tail.membership.unwrap_or_else(|| reached.last_membership.membership().clone());
     let abstention = initial_abstention(&*disk, &log, &membership, id, bootstrap).await;
-    // Bootstrap only with a complete log. An incomplete log may end before the other servers joined.
+    // Bootstrap only with a complete log. An incomplete log may lack the entries that added the other servers.
     let is_complete = !abstention.is_incomplete(log.newest_log_id());
     let bootstrap = bootstrap && is_complete;
     if bootstrap {
-        reject_other_servers_log(&membership, id, &server)?;
+        reject_log_of_another_server(&membership, id, &server)?;
     }
     let is_new = membership.nodes().next().is_none();
     let alone = (is_complete && is_sole_member_and_voter(&membership, id)) || (is_new && bootstrap);
     let is_intact = is_complete && abstention.standing.integrity == Integrity::Intact;
-    // A single server has the tail of its log only once it has elected itself.
+    // A single server starts as `Behind`, because it applies the tail of its log only after it has elected itself.
     store.reset_readiness(if alone {
         Readiness::Behind
     } else {
@@ -171,8 +174,8 @@ async fn start(config: Config) -> Result<Consensus, StartError> {
     });
     raft.runtime_config().elect(is_intact);
     if !alone || voted_for_another(&log, id).await.map_err(StartError::Disk)? {
-        // A lease granted before the restart is lost, but its holder may still serve reads under that lease. Wait for
-        // the lease to expire.
+        // This server may have granted a lease to a leader before the restart. The server has forgotten the lease, but
+        // the leader may still serve reads under it, so wait for the lease to expire.
         if log.has_vote() {
             tokio::time::sleep(timing.election_max).await;
         }
@@ -217,7 +220,7 @@ async fn start(config: Config) -> Result<Consensus, StartError> {
         shut_down: AtomicBool::new(false),
     });
     tokio::spawn(crate::catch_up::run(Arc::downgrade(&inner)));
-    tokio::spawn(track_leadership_changes(Arc::downgrade(&inner), inner.raft.server_metrics()));
+    tokio::spawn(reset_contact_on_leadership_change(Arc::downgrade(&inner), inner.raft.server_metrics()));
     tokio::spawn(run_background_tasks(Arc::downgrade(&inner), inner.raft.server_metrics(), meter));
     if is_waiting_to_lead {
         tokio::spawn(elect_after_disk_recovers(Arc::clone(&inner)));
@@ -263,7 +266,7 @@ async fn elect_after_disk_recovers(inner: Arc<Inner>) {
 }
 
 /// Whether the log is complete and names this server as the only member.
-async fn is_only_member(snapshots: &SnapshotStore, log: &LogStore, id: u64) -> io::Result<bool> {
+async fn is_sole_member_with_complete_log(snapshots: &SnapshotStore, log: &LogStore, id: u64) -> io::Result<bool> {
     let (stored, standing) = (snapshots.meta(), log.initial_standing);
     let in_log = log.summarize_unapplied(stored.last_log_id).await?.membership;
     let is_complete = !Abstention::new(standing, false).is_incomplete(log.newest_log_id())
@@ -271,7 +274,7 @@ async fn is_only_member(snapshots: &SnapshotStore, log: &LogStore, id: u64) -> i
     Ok(is_complete && is_sole_member_and_voter(in_log.as_ref().unwrap_or(stored.last_membership.membership()), id))
 }
 
-/// Returns the readiness of a cluster member. `is_applied` is whether the member's log is intact and has no unapplied
+/// Returns the readiness of a cluster member. `is_applied` is true if the member's log is intact and has no unapplied
 /// writes.
 fn initial_readiness(store: &Store, is_applied: bool) -> Readiness {
     match (is_applied, store.read(|state| state.index)) {
@@ -293,9 +296,9 @@ fn build_openraft_config(timing: Timing) -> Result<openraft::Config, StartError>
         // A server that rejoins after a partition must not depose a healthy leader.
         enable_pre_vote: Some(true),
         quorum_loss_probe_interval: Some(2 * millis(timing.election_max) + 100),
-        // Entries are replicated before they are flushed locally. A crashed leader that resumed its term without an
-        // election could write different entries at indexes that followers already have, and the state machines would
-        // diverge.
+        // Disable leader restore, so that a crashed leader needs a new election. A leader replicates entries before it
+        // flushes them locally. If it resumed its term after a crash, it could write different entries at indexes that
+        // followers already have, and the state machines would diverge.
         enable_leader_restore: Some(false),
         // A server with a configured node ID rejoins under that ID after losing its disk, and needs the whole log
         // again. Without this setting, the leader would continue from the server's previous position.
@@ -319,19 +322,21 @@ async fn initial_abstention(
     let mut standing = log.initial_standing;
     let is_torn = standing.integrity == Integrity::TornTail;
     if is_torn && membership.voter_ids().all(|voter| voter == id) {
-        // A sole voter has no peer from which to recover the torn record, so its log counts as intact. But if the role
-        // state shows other voters, the torn record held the membership that listed them, and the log is damaged.
+        // A sole voter has no peer from which to recover the torn record, so its log counts as intact. However, if the
+        // role state shows that there are other voters, then the torn record contained the membership that listed those
+        // voters. In that case the log counts as damaged.
         let lost_membership = standing.has_other_voters == Some(true);
         standing.integrity = if lost_membership { Integrity::Damaged } else { Integrity::Intact };
-        // The disk stores the role state before any later vote or entry.
+        // There is no need to wait for this write, because the disk stores the role state before any later vote or
+        // entry.
         disk.submit(Op::Standing(standing), Completion::detached()).await;
     }
     let is_empty = membership.nodes().next().is_none() && !log.has_vote();
     Abstention::new(standing, is_empty && !bootstrap)
 }
 
-/// Whether the last vote was for another server. If so, this server may be the last one left of a larger cluster, and a
-/// removed server may be unaware of its removal.
+/// Whether this server's last vote was for another server. If so, a server that is alone may have belonged to a larger
+/// cluster, and a former member of that cluster may not know that it was removed.
 async fn voted_for_another(log: &LogStore, id: u64) -> io::Result<bool> {
     let vote = log.clone().read_vote().await?;
     Ok(vote.is_some_and(|vote| vote.leader_id.voted_for != id))
@@ -343,7 +348,7 @@ fn is_sole_member_and_voter(membership: &Membership, id: u64) -> bool {
 
 /// Rejects bootstrapping if the log belongs to another single-server cluster, where this server could never become the
 /// leader. A joining server is exempt, because its log may start with another server's first entries.
-fn reject_other_servers_log(membership: &Membership, id: u64, server: &Server) -> Result<(), StartError> {
+fn reject_log_of_another_server(membership: &Membership, id: u64, server: &Server) -> Result<(), StartError> {
     let mut nodes = membership.nodes();
     match (nodes.next(), nodes.next()) {
         (Some((owner, node)), None) if *owner != id => {
@@ -360,8 +365,8 @@ fn initialization_error(error: ChangeError) -> StartError {
     }
 }
 
-/// Waits until the metrics show the stored membership. Otherwise the next caller could find no cluster ID, and report
-/// the missing ID to other servers.
+/// Waits until the metrics show the stored membership. Without this wait, code that runs right after startup could find
+/// no cluster ID, and report to other servers that this server has none.
 async fn wait_for_stored_membership(raft: &Raft) -> Result<(), StartError> {
     let mut metrics = raft.server_metrics();
     while metrics.borrow_and_update().membership_config.membership().nodes().next().is_none() {
@@ -414,7 +419,8 @@ async fn run_background_tasks(
 async fn request_snapshots(inner: &Weak<Inner>, meter: &CompactionMeter) {
     loop {
         meter.wait_until_due().await;
-        // Raft ignores the request until it has noticed that the previous snapshot is done.
+        // Repeat the request, because Raft ignores snapshot requests until it has noticed that the previous snapshot is
+        // done.
         while meter.is_due() {
             let Some(inner) = inner.upgrade() else { return };
             if inner.disk_fault().is_none() && inner.raft.trigger().snapshot().await.is_err() {
@@ -427,9 +433,10 @@ async fn request_snapshots(inner: &Weak<Inner>, meter: &CompactionMeter) {
     }
 }
 
-/// Resets the last contact time when this server gains or loses leadership. A new leader has no acknowledgments yet,
-/// and a former leader was in contact with other servers until the change.
-async fn track_leadership_changes(
+/// Sets the last contact time to the current time when this server gains or loses leadership. A new leader needs this
+/// because it has no acknowledgments yet. A former leader needs it because it was in contact with other servers until
+/// it lost leadership.
+async fn reset_contact_on_leadership_change(
     inner: Weak<Inner>,
     mut metrics: WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>,
 ) {

@@ -1,8 +1,8 @@
 //! The IDs in the log lines of a write.
 //!
-//! Both IDs come from the proposal ID, which reaches every server anyway, so tracing adds nothing to any message. Trace
-//! lines show the whole proposal ID as `trace_id`. Debug lines show its upper half as `request_id`, which is shared by
-//! all writes of one request.
+//! Trace lines show the whole proposal ID as `trace_id`. Debug lines show the upper half of the proposal ID as
+//! `request_id`, which is the same for all writes of one request. The proposal ID reaches every server anyway, so
+//! tracing adds nothing to any message.
 
 use std::fmt;
 

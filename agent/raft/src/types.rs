@@ -1,7 +1,7 @@
 //! The types that openraft is instantiated with.
 //!
-//! They stay inside this crate. Stored data has separate types in [`crate::record`], so upgrading openraft cannot
-//! change a file.
+//! These types stay inside this crate. Stored data has separate types in [`crate::record`], so upgrading openraft
+//! cannot change the format of a file.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -85,8 +85,8 @@ impl ServerNode {
 
 /// The Raft ID of a node: the 64-bit FNV-1a hash of its lowercase node ID.
 ///
-/// This function must never change, because Raft IDs are stored in votes and memberships. Two of five random UUIDs
-/// collide with a probability below 1e-18.
+/// This function must never change, because Raft IDs are stored in votes and memberships. Among five servers with
+/// random UUIDs, the probability of a hash collision is below 1e-18.
 pub(crate) fn raft_id(node_id: &str) -> u64 {
     agent_core::fnv::hash(node_id.bytes().map(|byte| byte.to_ascii_lowercase()))
 }
@@ -105,7 +105,7 @@ pub(crate) fn is_sole_voter(membership: &Membership, id: u64) -> bool {
 /// Whether a server counts toward the quorum.
 ///
 /// During a membership change there are two sets of voters, and both must agree (joint consensus, Raft section 6). A
-/// server in only one set is not yet, or no longer, a reliable voter.
+/// server in only one set is being added or removed, so this function does not count it as a voter.
 pub(crate) fn is_voter(membership: &Membership, id: u64) -> bool {
     membership.get_joint_config().iter().all(|voters| voters.contains(&id))
 }

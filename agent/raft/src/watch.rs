@@ -1,7 +1,7 @@
 //! A watch channel that wakes its waiters in FIFO order.
 //!
-//! Tokio's watch channel uses a random order, which would make two runs of one seed differ. The lock is held only while
-//! the value is copied.
+//! Tokio's watch channel wakes its waiters in random order, so two runs with the same seed would differ. This channel
+//! holds its lock only while the value is copied.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -159,7 +159,8 @@ impl<T: OptionalSend + OptionalSync> WatchReceiver<FifoWatch, T> for FifoReceive
     }
 
     fn borrow_and_update(&mut self) -> FifoRef<'_, T> {
-        // The version is read before the value: a send in between is then seen twice, never missed.
+        // Read the version before the value. If a send happens between the two reads, the receiver sees the new value
+        // twice instead of missing it.
         self.seen = self.shared.waiters().version;
         FifoRef(self.shared.read())
     }
@@ -248,7 +249,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_dropped_changed_future_is_removed_from_the_waiter_queue() {
+    async fn dropping_a_pending_future_removes_it_from_the_waiter_queue() {
         let (sender, mut receiver) = FifoWatch::channel(0);
         {
             let mut changed = std::pin::pin!(receiver.changed());
@@ -259,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn sending_without_receivers_gives_the_value_back() {
+    fn send_returns_the_value_in_an_error_if_there_are_no_receivers() {
         let (sender, receiver) = FifoWatch::channel(0);
         drop(receiver);
 

@@ -15,8 +15,8 @@ use crate::types::{LogId, SnapshotMeta, SnapshotResponse, TypeConfig, Vote};
 /// when an openraft upgrade changes one of those messages.
 pub(crate) const WIRE_VERSION: u8 = 1;
 
-/// The maximum size of a message between servers, in bytes. The largest actual message is an entry of the maximum size
-/// that the HTTP API accepts.
+/// The maximum size of a message between servers, in bytes. In practice, the largest message holds a log entry for the
+/// largest write that the HTTP API accepts.
 pub const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
 /// The size limit of a received snapshot, in bytes.
@@ -54,7 +54,7 @@ pub enum RpcRejection {
     /// The sender belongs to another cluster.
     #[error("the Raft message came from a server of another cluster: restart that server with an empty -data-dir")]
     OtherCluster,
-    /// The message is for another server that had, or will have, this address.
+    /// The message is addressed to a different server, which used this address earlier or will use it later.
     #[error("rejected a Raft message addressed to a server with a different node ID")]
     OtherServer,
     /// The message is malformed.
@@ -146,7 +146,7 @@ pub(crate) enum ForwardResponse {
 /// The response to [`Rpc::ReadIndex`].
 #[derive(Serialize, Deserialize)]
 pub(crate) enum ReadIndexResponse {
-    /// A read that observes this entry is as fresh as requested.
+    /// The read index. Once this entry is applied, a read has the requested consistency.
     Entry(LogId),
     NotLeader,
 }
@@ -177,7 +177,7 @@ mod tests {
     const ENVELOPE: Envelope = Envelope { cluster: 7, from: 1, to: 300 };
 
     #[test]
-    fn messages_round_trip() {
+    fn messages_are_unchanged_after_encoding_and_decoding() {
         let sealed = encode_with_envelope(ENVELOPE, &Some(9u64));
 
         let (envelope, rest) = split_envelope(&sealed).unwrap();
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn truncated_padded_or_newer_messages_are_rejected() {
+    fn a_message_is_rejected_if_it_is_truncated_or_padded_or_has_a_newer_version() {
         let whole = encode_with_envelope(ENVELOPE, &Some(9u64));
         for cut in 0..whole.len() {
             let read = split_envelope(&whole[..cut]).and_then(|(_, rest)| decode_message::<Option<u64>>(rest));

@@ -35,11 +35,13 @@ impl Consensus {
     /// Proposes `command` and waits until it is durable on a quorum and applied on the leader. A follower forwards it
     /// to the leader once.
     ///
-    /// The topics that the command touched have been published on the leader; the result's `changes` are empty. The
-    /// command is retried only if it was certainly not proposed, so nothing is applied twice.
+    /// When this returns, the leader has already published the topics that the command changed, and the result's
+    /// `changes` list is empty. The command is retried only if it was certainly not proposed, so nothing is applied
+    /// twice.
     ///
     /// # Errors
-    /// [`WriteError`]; only `NoLeader` and `Rejected` guarantee that nothing was written.
+    /// Returns a [`WriteError`] if the write fails or its outcome is unknown. Only `NoLeader` and `Rejected` guarantee
+    /// that nothing was written.
     pub async fn write(&self, command: Command) -> Result<ApplyResult, WriteError> {
         let (id, now_ms) = (self.inner.stamp)();
         let proposed = SharedProposal(Arc::new(Proposal { id, now_ms, command }));
@@ -74,15 +76,15 @@ impl Inner {
                 let answer = tokio::time::timeout(WRITE_TIMEOUT, self.propose_to_quorum(proposed)).await;
                 answer.unwrap_or(Err(WriteError::Unknown))
             }
-            // Reject the write instead of forwarding it. With a disk fault, this server may have authorized it against
-            // outdated state.
+            // Reject the write instead of forwarding it. With a disk fault, this server may have checked the write's
+            // ACL permissions against outdated state.
             LeaderLocation::Remote(..) if let Some(fault) = self.disk_fault() => Err(WriteError::Rejected(fault)),
             LeaderLocation::Remote(id, server) => {
                 tracing::debug!(trace_id = %TraceId(proposed.0.id), leader = %server.node, "forwarding to the leader");
                 let answer = tokio::select! {
                     biased;
                     answer = self.call((id, &server), Rpc::Forward, &*proposed.0, WRITE_TIMEOUT) => answer,
-                    () = self.wait_until_superseded(id) => Err(CallError::Timeout),
+                    () = self.wait_until_leader_replaced(id) => Err(CallError::Timeout),
                     () = self.wait_for_contact_loss() => Err(CallError::Timeout),
                 };
                 match answer {
@@ -106,11 +108,12 @@ impl Inner {
         }
     }
 
-    /// Waits until another server has been the leader for one maximum election timeout.
+    /// Waits until another server replaces `leader`, and then for a grace period of one maximum election timeout.
     ///
-    /// A frozen or partitioned leader never responds, and its connection stays open. A leader that transferred
-    /// leadership still responds to earlier requests, so it gets this grace period.
-    async fn wait_until_superseded(&self, leader: u64) {
+    /// This wait acts as the timeout for a request to a frozen or partitioned leader. Such a leader never responds,
+    /// although its connection stays open. The grace period lets a server that has transferred leadership respond to
+    /// the requests that it received earlier.
+    async fn wait_until_leader_replaced(&self, leader: u64) {
         let mut metrics = self.raft.server_metrics();
         while self.current_leader(&metrics.borrow_and_update()).is_none_or(|now| now == leader) {
             if metrics.changed().await.is_err() {
@@ -120,8 +123,8 @@ impl Inner {
         tokio::time::sleep(self.timing.election_max).await;
     }
 
-    /// Waits until contact has been lost for the hold time or [`Inner::contact_timeout`], whichever is longer. A
-    /// follower needs contact with a leader, and a leader with a quorum.
+    /// Waits until this server has had no contact with a leader or, if it is the leader, with a quorum. The loss of
+    /// contact must last for the hold time or [`Inner::contact_timeout`], whichever is longer.
     async fn wait_for_contact_loss(&self) {
         let patience = self.hold_time.max(self.contact_timeout());
         let mut left = patience;

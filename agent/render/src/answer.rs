@@ -40,7 +40,7 @@ pub static INSTANCE: Shape = Shape {
     ],
 };
 
-static CHECK: Shape = Shape {
+static CHECK_SHAPE: Shape = Shape {
     name: "*api.HealthCheck",
     fields: &[
         "Node",
@@ -81,22 +81,23 @@ static CHECK_DEFINITION_SHAPE: Shape = Shape {
     ],
 };
 
-static ADDRESS: Shape = Shape { name: "api.ServiceAddress", fields: &["Address", "Port"] };
+static ADDRESS_SHAPE: Shape = Shape { name: "api.ServiceAddress", fields: &["Address", "Port"] };
 
-static WEIGHTS: Shape = Shape { name: "api.AgentWeights", fields: &["Passing", "Warning"] };
+static WEIGHTS_SHAPE: Shape = Shape { name: "api.AgentWeights", fields: &["Passing", "Warning"] };
 
 /// The Go type of a service's name and tags.
-pub(crate) static CATALOG_SNIPPET: Shape = Shape { name: "*dependency.CatalogSnippet", fields: &["Name", "Tags"] };
+pub(crate) static CATALOG_SNIPPET_SHAPE: Shape =
+    Shape { name: "*dependency.CatalogSnippet", fields: &["Name", "Tags"] };
 
-static NODE: Shape =
+static NODE_SHAPE: Shape =
     Shape { name: "*dependency.Node", fields: &["ID", "Node", "Address", "Datacenter", "TaggedAddresses", "Meta"] };
 
-static NODE_SERVICE: Shape = Shape {
+static NODE_SERVICE_SHAPE: Shape = Shape {
     name: "*dependency.CatalogNodeService",
     fields: &["ID", "Service", "Tags", "Meta", "Port", "Address", "EnableTagOverride"],
 };
 
-static NODE_WITH_SERVICES: Shape = Shape { name: "*dependency.CatalogNode", fields: &["Node", "Services"] };
+static NODE_WITH_SERVICES_SHAPE: Shape = Shape { name: "*dependency.CatalogNode", fields: &["Node", "Services"] };
 
 static CA_ROOT_SHAPE: Shape =
     Shape { name: "*api.CARoot", fields: &["ID", "Name", "RootCertPEM", "Active", "CreateIndex", "ModifyIndex"] };
@@ -116,7 +117,7 @@ static LEAF_CERTIFICATE_SHAPE: Shape = Shape {
     ],
 };
 
-static PEERING: Shape = Shape {
+static PEERING_SHAPE: Shape = Shape {
     name: "*dependency.Peering",
     fields: &[
         "ID",
@@ -132,12 +133,13 @@ static PEERING: Shape = Shape {
     ],
 };
 
-static PEERING_STREAM: Shape = Shape {
+static PEERING_STREAM_SHAPE: Shape = Shape {
     name: "dependency.PeeringStreamStatus",
     fields: &["ImportedServices", "ExportedServices", "LastHeartbeat", "LastReceive", "LastSend"],
 };
 
-static PEERING_REMOTE: Shape = Shape { name: "dependency.PeeringRemoteInfo", fields: &["Partition", "Datacenter"] };
+static PEERING_REMOTE_SHAPE: Shape =
+    Shape { name: "dependency.PeeringRemoteInfo", fields: &["Partition", "Datacenter"] };
 
 /// A request to the HTTP API.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -228,8 +230,9 @@ pub fn response_to_value(dependency: &Dependency, status: u16, body: &[u8]) -> R
         Dependency::Services { .. } => {
             let services = json.as_object().into_iter().flatten();
             Value::list(
-                services
-                    .map(|(name, tags)| Value::record(&CATALOG_SNIPPET, vec![Value::from(name), sorted_tags(tags)])),
+                services.map(|(name, tags)| {
+                    Value::record(&CATALOG_SNIPPET_SHAPE, vec![Value::from(name), sorted_tags(tags)])
+                }),
             )
         }
         Dependency::Nodes { near, .. } => {
@@ -248,7 +251,7 @@ pub fn response_to_value(dependency: &Dependency, status: u16, body: &[u8]) -> R
                 .collect();
             services.sort_by_cached_key(|service| (field_text(service, "Service"), field_text(service, "ID")));
             let node = if json["Node"].is_object() { convert_node(&json["Node"]) } else { Value::Nil };
-            Value::record(&NODE_WITH_SERVICES, vec![node, Value::list(services)])
+            Value::record(&NODE_WITH_SERVICES_SHAPE, vec![node, Value::list(services)])
         }
         Dependency::Datacenters { .. } => {
             let mut names: Vec<&str> = items().iter().filter_map(Json::as_str).collect();
@@ -318,7 +321,7 @@ fn convert_instances(asked: &InstanceSelector, entries: &[Json]) -> Value {
                 Value::from(status),
                 convert_integer(&service["Port"]),
                 Value::record(
-                    &WEIGHTS,
+                    &WEIGHTS_SHAPE,
                     vec![
                         convert_integer(&service["Weights"]["Passing"]),
                         convert_integer(&service["Weights"]["Warning"]),
@@ -356,17 +359,17 @@ pub fn worst_status(checks: impl Iterator<Item = (String, String)>) -> &'static 
 }
 
 fn convert_check(check: &Json) -> Value {
-    let fields = CHECK.fields.iter().map(|name| match *name {
+    let fields = CHECK_SHAPE.fields.iter().map(|name| match *name {
         "ServiceTags" => sorted_tags(&check[*name]),
         "ExposedPort" => convert_integer(&check[*name]),
         "Definition" => convert_check_definition(&check[*name]),
         "CreateIndex" | "ModifyIndex" => Value::Uint(check[*name].as_u64().unwrap_or(0)),
         name => convert_string(&check[name]),
     });
-    Value::record(&CHECK, fields.collect())
+    Value::record(&CHECK_SHAPE, fields.collect())
 }
 
-/// A check's definition, with the zero values of the fields that the API omits.
+/// Converts a check's definition. Fields that the API omits get their zero values.
 fn convert_check_definition(definition: &Json) -> Value {
     let fields = CHECK_DEFINITION_SHAPE.fields.iter().map(|name| match (*name, &definition[*name]) {
         ("Interval" | "Timeout" | "DeregisterCriticalServiceAfter", json) => Value::from(json.as_str().unwrap_or("0s")),
@@ -400,20 +403,20 @@ fn convert_leaf_certificate(leaf: &Json) -> Value {
 
 fn convert_peering(peering: &Json) -> Value {
     let strings = |json: &Json| Value::list(json.as_array().into_iter().flatten().map(convert_string));
-    let stream = PEERING_STREAM.fields.iter().map(|name| match &peering["StreamStatus"][*name] {
+    let stream = PEERING_STREAM_SHAPE.fields.iter().map(|name| match &peering["StreamStatus"][*name] {
         json if name.ends_with("Services") => strings(json),
         json => json.as_str().map_or(Value::Nil, |time| Value::Time(go::parse_time(time))),
     });
-    let remote = PEERING_REMOTE.fields.iter().map(|name| convert_string(&peering["Remote"][*name]));
-    let fields = PEERING.fields.iter().map(|name| match *name {
+    let remote = PEERING_REMOTE_SHAPE.fields.iter().map(|name| convert_string(&peering["Remote"][*name]));
+    let fields = PEERING_SHAPE.fields.iter().map(|name| match *name {
         "Meta" => string_map(&peering["Meta"]),
         "PeeringState" => convert_string(&peering["State"]),
         "PeerServerAddresses" => strings(&peering[*name]),
-        "StreamStatus" => Value::record(&PEERING_STREAM, stream.clone().collect()),
-        "Remote" => Value::record(&PEERING_REMOTE, remote.clone().collect()),
+        "StreamStatus" => Value::record(&PEERING_STREAM_SHAPE, stream.clone().collect()),
+        "Remote" => Value::record(&PEERING_REMOTE_SHAPE, remote.clone().collect()),
         name => convert_string(&peering[name]),
     });
-    Value::record(&PEERING, fields.collect())
+    Value::record(&PEERING_SHAPE, fields.collect())
 }
 
 fn convert_node(node: &Json) -> Value {
@@ -425,7 +428,7 @@ fn convert_node(node: &Json) -> Value {
         string_map(&node["TaggedAddresses"]),
         string_map(&node["Meta"]),
     ];
-    Value::record(&NODE, fields)
+    Value::record(&NODE_SHAPE, fields)
 }
 
 fn convert_node_service(service: &Json) -> Value {
@@ -438,7 +441,7 @@ fn convert_node_service(service: &Json) -> Value {
         convert_string(&service["Address"]),
         Value::Bool(service["EnableTagOverride"].as_bool().unwrap_or(false)),
     ];
-    Value::record(&NODE_SERVICE, fields)
+    Value::record(&NODE_SERVICE_SHAPE, fields)
 }
 
 fn convert_string(json: &Json) -> Value {
@@ -463,11 +466,12 @@ fn string_map(json: &Json) -> Value {
 }
 
 fn convert_tagged_addresses(json: &Json) -> Value {
-    let address =
-        |item: &Json| Value::record(&ADDRESS, vec![convert_string(&item["Address"]), convert_integer(&item["Port"])]);
+    let address = |item: &Json| {
+        Value::record(&ADDRESS_SHAPE, vec![convert_string(&item["Address"]), convert_integer(&item["Port"])])
+    };
     let members = json.as_object().into_iter().flatten();
     let entries: BTreeMap<Key, Value> = members.map(|(name, item)| (Key::from(name), address(item))).collect();
-    Value::map_with_default(entries, Value::record(&ADDRESS, vec![Value::from(""), Value::Int(0)]))
+    Value::map_with_default(entries, Value::record(&ADDRESS_SHAPE, vec![Value::from(""), Value::Int(0)]))
 }
 
 /// Returns a string field of a struct; empty if there is no such field.

@@ -37,7 +37,7 @@ pub enum Dependency {
     Nodes {
         /// The datacenter.
         datacenter: String,
-        /// The node from which distances are measured to sort the results; empty to sort by name.
+        /// The results are sorted by their distance from this node, or by name if this field is empty.
         near: String,
     },
     /// A node and its services.
@@ -83,7 +83,7 @@ pub struct InstanceSelector {
     pub datacenter: String,
     /// The peer that exports the service; empty for this cluster.
     pub peer: String,
-    /// The node from which distances are measured to sort the results, as in [`Dependency::Nodes`].
+    /// The results are sorted by their distance from this node, as in [`Dependency::Nodes`].
     pub near: String,
     /// The accepted statuses, sorted.
     pub statuses: Vec<String>,
@@ -92,7 +92,7 @@ pub struct InstanceSelector {
 }
 
 impl InstanceSelector {
-    /// Whether only passing instances are selected, which the server can filter itself.
+    /// Whether only passing instances are selected. The server can apply this filter itself.
     #[must_use]
     pub(crate) fn is_passing_only(&self) -> bool {
         self.statuses == ["passing"]
@@ -242,8 +242,8 @@ struct DependencyParts {
 }
 
 impl DependencyParts {
-    /// Splits a dependency string into its parts. `~` and `|` are separators only if `signs` contains them. `signs`
-    /// also contains `?` if the query may name a peer.
+    /// Splits a dependency string into its parts. `signs` lists the optional syntax to accept: `~` and `|` enable those
+    /// separators, and `?` allows a `peer` parameter in the query.
     fn split_dependency_string(
         what: &str,
         written: &str,
@@ -284,8 +284,8 @@ impl DependencyParts {
     }
 }
 
-/// Parses the query and returns the peer. Rejects any namespace or partition but the default, rather than silently
-/// reading the default.
+/// Parses the query and returns the peer. Any namespace or partition other than `default` is an error, so that a
+/// template does not silently read from `default` instead.
 fn parse_tenancy_query(what: &str, query: &str, accepts_peer: bool) -> Result<String, FunctionError> {
     let mut peer = String::new();
     for (name, value) in go::parse_query(query).unwrap_or_default() {
@@ -333,7 +333,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn dependency_syntax_parses_and_formats() {
+    fn dependency_strings_are_parsed_and_formatted() {
         for (given, expected) in [
             (Dependency::key("a/b"), "kv.get(a/b)"),
             (Dependency::key("/a b/c@dc-2?"), "kv.get: invalid format: \"/a b/c@dc-2?\""),

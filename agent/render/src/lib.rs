@@ -15,7 +15,8 @@
 //!
 //! - [`language`] does not use the `gotmpl` crate, which detects an unknown function only when it is called and reports
 //!   runtime errors without a line number. Our messages are Go's, as recorded in `tests/cases/template`.
-//! - [`notation`] writes JSON, YAML and TOML itself, because rendered files must not change after a migration.
+//! - [`notation`] writes JSON, YAML and TOML itself, because rendered files must not change when a user migrates from
+//!   consul-template.
 //! - Evaluation steps, nesting depth, memory and output size are bounded.
 
 pub mod answer;
@@ -31,7 +32,7 @@ pub use certificate_files::CertificateFiles;
 pub use dependency::Dependency;
 pub use functions::{
     CertificateRequest, DependencyValues, Dialect, FileToWrite, ForEach, Host, Issuer, KeyType, Keys, NullHost,
-    Options, PolicyTokens, Rendering, render, render_keys,
+    Options, PolicyTokens, Rendering, render, render_confd_template,
 };
 pub use language::{Delimiters, Template, TemplateError, Value};
 pub use renderer::{DebounceSettings, Renderer, Source, Step};

@@ -28,7 +28,7 @@ pub struct DebounceSettings {
 pub struct Source {
     /// The template.
     pub template: Template,
-    /// The elements for which to render one file each; `None` for a single file.
+    /// If set, the template renders one file for each element of a collection. `None` renders a single file.
     pub for_each: Option<ForEach>,
     /// The options for the template's functions.
     pub options: Options,
@@ -43,7 +43,7 @@ pub struct Step {
     pub rendered: Vec<(usize, Rendering)>,
     /// The templates that failed.
     pub failed: Vec<(usize, TemplateError)>,
-    /// The templates that ran but lack dependencies, with those dependencies.
+    /// The templates that ran but are incomplete, each with its missing dependencies.
     pub waiting: Vec<(usize, Vec<Dependency>)>,
     /// New dependencies, which the caller must fetch and watch for changes.
     pub watch: Vec<Arc<Dependency>>,
@@ -141,7 +141,7 @@ impl Renderer {
         // The dependencies that any template started or stopped reading. Within one step, one template may stop reading
         // a dependency that another starts reading.
         let mut touched: BTreeMap<Arc<Dependency>, bool> = BTreeMap::new();
-        // The first render is not debounced.
+        // Debounce only once every template has been rendered or deferred, so that the first render is not delayed.
         let collects = self.entries.iter().all(|entry| entry.was_rendered || entry.is_put_off);
         for place in 0..self.entries.len() {
             let entry = &mut self.entries[place];
@@ -196,8 +196,8 @@ impl Renderer {
         step
     }
 
-    /// Updates a template's dependencies. Each added or removed dependency is inserted into `touched`, where the value
-    /// is whether any template read the dependency before this step.
+    /// Updates a template's dependencies, and inserts each added or removed dependency into `touched`. The value in
+    /// `touched` is true if any template read the dependency before this step.
     fn set_template_dependencies(
         &mut self,
         place: usize,

@@ -199,7 +199,7 @@ fn function_results_match_confd() {
     let keys: Keys = keys.into_iter().map(|(key, value)| (key.to_owned(), value.into())).collect();
     let run = |source: &str| {
         let template = Template::parse("t", source, &Delimiters::default(), &Dialect::Confd)?;
-        render_keys(&template, &keys, &FakeHost).map(|text| String::from_utf8_lossy(&text).into_owned())
+        render_confd_template(&template, &keys, &FakeHost).map(|text| String::from_utf8_lossy(&text).into_owned())
     };
     let mut wrong = Vec::new();
     for case in parse_cases(CONFD_CASES) {
@@ -224,7 +224,7 @@ fn an_excessively_nested_value_is_rejected() {
 }
 
 #[test]
-fn the_memory_of_a_render_is_bounded() {
+fn rendering_fails_if_it_exceeds_the_memory_limit() {
     let run = |source: &str| {
         let template = Template::parse("t", source, &Delimiters::default(), &Dialect::ConsulTemplate).unwrap();
         let render = || render(&template, None, &DependencyValues::new(), &NullHost, &Options::default());
@@ -250,7 +250,8 @@ fn the_memory_of_a_render_is_bounded() {
         let error = run(&format!("{text}{source}")).map(|printed| printed.len()).expect_err(source);
         assert!(error.ends_with("bytes, which is the limit") || error.contains("bytes of memory"), "{source}: {error}");
     }
-    // Freed values do not count.
+    // This loop allocates far more than the memory limit in total. It succeeds because freed values do not count toward
+    // the limit.
     let appends = r#"{{ range $i := loop 1000 }}{{ $t = print $t $i }}{{ end }}{{ len $t }}"#;
     assert_eq!(run(&format!("{text}{appends}")), Ok(b"102890".to_vec()));
 }

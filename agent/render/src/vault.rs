@@ -53,17 +53,18 @@ impl fmt::Debug for VaultQuery {
     }
 }
 
-static SECRET: Shape = Shape {
+static SECRET_SHAPE: Shape = Shape {
     name: "*dependency.Secret",
     fields: &["RequestID", "LeaseID", "LeaseDuration", "Renewable", "Data", "Warnings", "Auth", "WrapInfo"],
 };
 
-static AUTH: Shape = Shape {
+static AUTH_SHAPE: Shape = Shape {
     name: "*dependency.SecretAuth",
     fields: &["ClientToken", "Accessor", "Policies", "Metadata", "LeaseDuration", "Renewable"],
 };
 
-static CERTIFICATE: Shape = Shape { name: "dependency.PemEncoded", fields: &["Cert", "Key", "CA", "CAChain", "Data"] };
+static CERTIFICATE_SHAPE: Shape =
+    Shape { name: "dependency.PemEncoded", fields: &["Cert", "Key", "CA", "CAChain", "Data"] };
 
 /// Converts a Vault response to the value that `secret` returns.
 #[must_use]
@@ -76,12 +77,15 @@ pub fn secret_value(response: &Json) -> Value {
         let [duration, renewable] = lease(auth);
         let metadata = Value::map_with_default(to_map_entries(&auth["metadata"]), Value::from(""));
         let (token, accessor) = (text(&auth["client_token"]), text(&auth["accessor"]));
-        Value::record(&AUTH, vec![token, accessor, to_string_list(&auth["policies"]), metadata, duration, renewable])
+        Value::record(
+            &AUTH_SHAPE,
+            vec![token, accessor, to_string_list(&auth["policies"]), metadata, duration, renewable],
+        )
     });
     let [duration, renewable] = lease(response);
     let (request_id, lease_id) = (text(&response["request_id"]), text(&response["lease_id"]));
     let (data, warnings) = (Value::map(to_map_entries(&response["data"])), to_string_list(&response["warnings"]));
-    Value::record(&SECRET, vec![request_id, lease_id, duration, renewable, data, warnings, auth, Value::Nil])
+    Value::record(&SECRET_SHAPE, vec![request_id, lease_id, duration, renewable, data, warnings, auth, Value::Nil])
 }
 
 /// Converts a Vault response to the value that `secrets` returns.
@@ -98,11 +102,11 @@ pub fn secret_names_value(response: &Json) -> Value {
 pub fn certificate_value(certificate: &str, key: &str, chain: &[String]) -> Value {
     let ca = chain.first().map_or("", String::as_str);
     let [certificate, key, ca] = [certificate, key, ca].map(Value::from);
-    // Older templates write `.Data.Cert`.
+    // Also expose the fields under `Data`, because older templates use `.Data.Cert`.
     let chain = Value::string_list(chain);
     let data = [("Cert", &certificate), ("Key", &key), ("CA", &ca), ("CAChain", &chain)];
     let data = Value::map(data.map(|(name, pem)| (Key::from(name), pem.clone())).into());
-    Value::record(&CERTIFICATE, vec![certificate, key, ca, chain, data])
+    Value::record(&CERTIFICATE_SHAPE, vec![certificate, key, ca, chain, data])
 }
 
 fn to_string_list(json: &Json) -> Value {

@@ -14,7 +14,8 @@ use tokio::task::JoinSet;
 use crate::env::{Listener, Stream};
 use crate::exhaustion;
 
-/// The delay after a failed accept. The usual cause is a lack of file descriptors, which closing connections free up.
+/// The delay after a failed accept. The usual cause is a lack of file descriptors, and waiting gives open connections
+/// time to close and free some.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Accepts connections until `stop` resolves, then waits up to `drain` for the open connections to finish. Passes each

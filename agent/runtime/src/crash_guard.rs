@@ -1,9 +1,9 @@
 //! Records which plugin or template is running, so that the next start knows which one crashed the process.
 //!
-//! The rules are in [`agent_core::crash_guard`]. The file is written at startup and at exit, and in between only during
-//! the probation that follows a crash. It is never synced, because the page cache outlives the process, and it is
-//! overwritten in place, which works on a full disk. A crash concerns the whole process, so the guard is global. Its
-//! functions do nothing unless [`start`] was called.
+//! The rules are in [`agent_core::crash_guard`]. The guard's record file is written at startup and at exit. While the
+//! agent runs, the file is written only during the probation period that follows a crash. The file is never synced,
+//! because the page cache outlives the process. It is overwritten in place, which works on a full disk. A crash
+//! concerns the whole process, so the guard is global. This module's functions do nothing unless [`start`] was called.
 
 use std::fs::{self, File};
 use std::io;
@@ -34,12 +34,13 @@ impl Guard {
         let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned();
         let path = data_dir.join("crash-guard");
         let file = File::options().read(true).write(true).create(true).truncate(false).mode(0o600).open(path)?;
-        // Lock the file first: if another agent is still running, its record does not indicate a crash.
+        // Lock the file before reading it. If another agent is still running, the file holds that agent's record, which
+        // must not be mistaken for a crash.
         file.try_lock()?;
         let mut bytes = [b' '; RECORD_FILE_BYTES];
         file.read_at(&mut bytes, 0)?;
         let now = uptime();
-        let crashed = serde_json::from_slice::<CrashRecord>(&bytes).ok().and_then(|left| left.after_crash(&boot, now));
+        let crashed = serde_json::from_slice::<CrashRecord>(&bytes).ok().and_then(|left| left.count_crash(&boot, now));
         let probation_end = crashed.as_ref().map(|record| record.suspect_tracking_end(now));
         Ok(Guard { file, record: crashed.unwrap_or(CrashRecord { boot, ..CrashRecord::default() }), probation_end })
     }
@@ -101,7 +102,7 @@ pub struct Quarantine {
 /// Checks that the plugin file or template with this digest may run.
 ///
 /// # Errors
-/// [`Quarantine`].
+/// Returns a [`Quarantine`] if the plugin or template is disabled because it was running during earlier crashes.
 pub fn check_not_quarantined(digest: Digest) -> Result<(), Quarantine> {
     let now = uptime();
     let Some(suspicion) = lock_guard().and_then(|guard| guard.record.history_if_quarantined(digest.into(), now)) else {

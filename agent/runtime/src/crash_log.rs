@@ -1,8 +1,9 @@
-//! Keeps the process's recent log in memory, and its last lines in a file from which the next process reads a crash.
+//! Keeps the process's recent log in memory, and saves the last lines to a file so that the next process can report a
+//! crash.
 //!
-//! The rules are in [`agent_core::fleet::diagnostics`]. Like the file of [`crate::crash_guard`], the file has a fixed
-//! size, is overwritten in place and is never synced. It is written only because of a log line, a start or an exit. A
-//! crash concerns the whole process, so the state is global. There is no file unless [`start`] was called.
+//! The rules are in [`agent_core::fleet::diagnostics`]. Like the record file of [`crate::crash_guard`], the crash log
+//! file has a fixed size, is overwritten in place and is never synced. Only a log line, a start or an exit triggers a
+//! write. A crash concerns the whole process, so the state is global. There is no file unless [`start`] was called.
 
 use std::fs::{self, File};
 use std::io;
@@ -22,35 +23,37 @@ use crate::env::{Clock, SystemClock};
 
 const FILE_NAME: &str = "crash-log";
 
-/// More lines than fit into a slot of the file.
+/// The maximum number of log lines to save. This limit is higher than the number of lines that fit into a slot of the
+/// file.
 const SAVED_LINES_MAX: usize = 128;
 
-/// How long a panicking thread waits for a lock, which that thread itself may hold.
+/// How long a panicking thread waits for a lock. The wait is bounded because that thread may already hold the lock.
 const PANIC_LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Never locked during I/O, so that a disk that hangs blocks no thread that logs. Lock [`FILE`] first.
-static MEMORY: LazyLock<Mutex<Memory>> = LazyLock::new(Mutex::default);
+/// This mutex is never held during I/O, so that a hung disk does not block threads that log. Code that needs both locks
+/// must lock [`FILE`] first.
+static IN_MEMORY_LOG: LazyLock<Mutex<InMemoryLog>> = LazyLock::new(Mutex::default);
 
 static FILE: Mutex<Option<File>> = Mutex::new(None);
 
 #[derive(Default)]
-struct Memory {
+struct InMemoryLog {
     log: RecentLog,
     history: CrashHistory,
     started: HostTime,
     /// The error that is ending this process; empty for none.
     failure: String,
-    /// The argument of a call of [`set_exit_reason`] that preceded [`start`].
+    /// The reason that was passed to [`set_exit_reason`], if that function was called before [`start`].
     previous_exit: Option<String>,
 }
 
-impl Memory {
+impl InMemoryLog {
     fn process_record(&self) -> ProcessRecord {
         let lines = self.log.last_lines(SAVED_LINES_MAX);
         ProcessRecord::running(self.started.clone(), env!("CARGO_PKG_VERSION"), &self.failure, lines)
     }
 
-    /// The current time. The boot is unknown before [`start`].
+    /// Returns the current time with the host's boot ID. The boot ID is unknown until [`start`] has been called.
     fn now(&self) -> HostTime {
         host_time(self.started.boot.clone())
     }
@@ -70,10 +73,10 @@ pub fn start(data_dir: &Path, may_create: bool) {
             return;
         }
     };
-    let mut memory = MEMORY.lock();
+    let mut memory = IN_MEMORY_LOG.lock();
     memory.history = history;
     if let Some(exit) = memory.previous_exit.take() {
-        memory.history.explain_previous_exit(&exit, &started);
+        memory.history.record_previous_exit(&exit, &started);
     }
     memory.started = started;
     let content = [memory.process_record().encode(), memory.history.encode()].concat();
@@ -88,16 +91,17 @@ pub fn start(data_dir: &Path, may_create: bool) {
     }));
 }
 
-/// Records how the previous process ended, as a predicate such as "was killed by signal 9". That end counts as a crash,
-/// so do not call this after an orderly exit. May precede or follow [`start`]. Blocks.
+/// Records how the previous process ended. `reason` is a verb phrase such as "was killed by signal 9". The exit is
+/// counted as a crash, so do not call this function after an orderly exit. It may be called before or after [`start`].
+/// Blocks.
 pub fn set_exit_reason(reason: &str) {
-    let (file, mut memory) = (FILE.lock(), MEMORY.lock());
+    let (file, mut memory) = (FILE.lock(), IN_MEMORY_LOG.lock());
     let Some(file) = &*file else {
         memory.previous_exit = Some(reason.to_owned());
         return;
     };
     let now = memory.now();
-    memory.history.explain_previous_exit(reason, &now);
+    memory.history.record_previous_exit(reason, &now);
     let crashes = memory.history.encode();
     drop(memory);
     write(file, &crashes, SLOT_BYTES);
@@ -105,42 +109,42 @@ pub fn set_exit_reason(reason: &str) {
 
 /// Records the error that is about to end this process, so that [`stop`] saves the exit as a crash.
 pub fn set_failure(reason: String) {
-    MEMORY.lock().failure = reason;
+    IN_MEMORY_LOG.lock().failure = reason;
 }
 
 /// Records the exit, and closes the file. Blocks.
 pub fn stop() {
     let Some(file) = FILE.lock().take() else { return };
-    let memory = MEMORY.lock();
+    let memory = IN_MEMORY_LOG.lock();
     let slot = if memory.failure.is_empty() { vec![b'\n'; SLOT_BYTES] } else { memory.process_record().encode() };
     drop(memory);
     write(&file, &slot, 0);
 }
 
-/// Returns the log lines and the crashes up to a maximum age.
+/// Returns the log lines and the crashes that are at most `age_ms_max` milliseconds old.
 pub fn read(age_ms_max: u64) -> NodeDiagnostics {
-    let memory = MEMORY.lock();
+    let memory = IN_MEMORY_LOG.lock();
     let (lines, truncated) = memory.log.lines_within(age_ms_max, Instant::from_start(uptime()));
     let crashes = memory.history.crashes_within(age_ms_max, &memory.now());
     NodeDiagnostics { lines, truncated, crashes, ..NodeDiagnostics::default() }
 }
 
-/// Adds a line to the recent log. Returns whether [`save`] is due.
+/// Adds a line to the recent log. Returns whether the caller should call [`save`].
 pub(crate) fn push(origin: LineOrigin, line: &str) -> bool {
-    MEMORY.lock().log.push(origin, line, Instant::from_start(uptime()))
+    IN_MEMORY_LOG.lock().log.push(origin, line, Instant::from_start(uptime()))
 }
 
 /// Saves the last lines. Blocks.
 pub(crate) fn save() {
     if let Some(file) = &*FILE.lock() {
-        let record = MEMORY.lock().process_record();
+        let record = IN_MEMORY_LOG.lock().process_record();
         write(file, &record.encode(), 0);
     }
 }
 
 fn save_panic(reason: String) {
     let file = FILE.try_lock_for(PANIC_LOCK_TIMEOUT);
-    let Some(mut memory) = MEMORY.try_lock_for(PANIC_LOCK_TIMEOUT) else { return };
+    let Some(mut memory) = IN_MEMORY_LOG.try_lock_for(PANIC_LOCK_TIMEOUT) else { return };
     memory.failure = reason;
     let record = memory.process_record();
     drop(memory);
@@ -154,7 +158,8 @@ fn open(data_dir: &Path) -> io::Result<(File, CrashHistory, HostTime)> {
     fs::create_dir_all(data_dir)?;
     let path = data_dir.join(FILE_NAME);
     let file = File::options().read(true).write(true).create(true).truncate(false).mode(0o600).open(path)?;
-    // Lock the file first: if another agent is still running, its record does not indicate a crash.
+    // Lock the file before reading it. If another agent is still running, the file holds that agent's record, which
+    // must not be mistaken for a crash.
     file.try_lock()?;
     let mut bytes = vec![0; FILE_BYTES];
     file.read_at(&mut bytes, 0)?;
@@ -162,7 +167,7 @@ fn open(data_dir: &Path) -> io::Result<(File, CrashHistory, HostTime)> {
 }
 
 fn write(file: &File, bytes: &[u8], offset: usize) {
-    // A failure loses only diagnostics, and logging it would cause another write.
+    // Ignore a failed write: only diagnostics are lost, and logging the failure would cause another write.
     let _ = file.write_all_at(bytes, offset as u64);
 }
 
@@ -182,7 +187,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_next_start_finds_a_panic_and_no_crash_after_an_orderly_stop() {
+    fn a_panic_is_reported_as_a_crash_but_an_orderly_stop_is_not() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join(FILE_NAME);
         start(directory.path(), false);
@@ -195,9 +200,9 @@ mod tests {
 
         push(LineOrigin::Statement(1), "the last line");
         assert!(std::panic::catch_unwind(|| panic!("planted")).is_err());
-        // End the process without `stop`.
+        // Simulate a process that ends without calling `stop`.
         *FILE.lock() = None;
-        *MEMORY.lock() = Memory::default();
+        *IN_MEMORY_LOG.lock() = InMemoryLog::default();
         set_exit_reason("was killed by signal 6");
         start(directory.path(), false);
 

@@ -48,7 +48,8 @@ pub fn closed_port_message(port: u16) -> String {
     )
 }
 
-/// Opens a connection as [`connect`] does. If `is_closed` is true, this host's own addresses are skipped.
+/// Opens a connection as [`connect`] does. `is_closed` means that connections to `port` on the local host are
+/// forbidden. In that case, the local host's addresses are skipped.
 ///
 /// # Errors
 /// [`connect`] fails, or `is_closed` is true and `host` resolves only to this host's own addresses.
@@ -101,7 +102,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn an_address_that_refuses_the_connection_is_skipped() {
+    async fn dialing_succeeds_if_any_address_accepts_the_connection() {
         let closed = TcpSocket::new_v4().unwrap();
         closed.bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let open = TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -10,7 +10,8 @@ use tempfile::TempPath;
 /// The free disk space to reserve for the Raft log, in bytes. A server stops if it cannot write its log.
 const RAFT_LOG_RESERVE_BYTES: u64 = 16 << 20;
 
-/// Checks that `bytes` fit into the file system of `directory`, with a reserve. Passes if the free space is unknown.
+/// Checks that the file system of `directory` has space for `bytes` plus the reserve for the Raft log. Succeeds if the
+/// free space is unknown.
 ///
 /// # Errors
 /// The file system has too little free space.
@@ -65,7 +66,7 @@ impl Draft {
     /// A file system error.
     pub fn sync_and_rewind(&mut self) -> io::Result<&File> {
         self.file.sync_all()?;
-        // Verification should read the storage device, not the page cache. The kernel may ignore this advice.
+        // Drop the cached pages, so that verification reads from the storage device. The kernel may ignore this advice.
         #[cfg(target_os = "linux")]
         let _ = rustix::fs::fadvise(&self.file, 0, None, rustix::fs::Advice::DontNeed);
         self.file.rewind()?;
@@ -82,8 +83,8 @@ impl Draft {
     }
 }
 
-/// Takes ownership of the draft at `path`. Only the owner removes or renames a draft; otherwise one writer could commit
-/// another writer's incomplete file. A file system without locks is not an error.
+/// Locks the draft at `path` to take ownership of it. Only the owner may remove or rename a draft; otherwise one writer
+/// could commit another writer's incomplete file. Also succeeds if the file system does not support locks.
 fn lock(file: &File, path: &Path) -> io::Result<()> {
     let is_locked = matches!(file.try_lock(), Err(TryLockError::WouldBlock));
     if is_locked || file.metadata()?.ino() != fs::symlink_metadata(path)?.ino() {
@@ -99,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_abandoned_temp_file_is_replaced_but_one_in_use_is_not() {
+    fn an_existing_temp_file_is_replaced_only_if_it_is_abandoned() {
         let directory = tempfile::tempdir().unwrap();
         let target = directory.path().join("backup");
         fs::write(directory.path().join("backup.tmp"), "abandoned").unwrap();

@@ -42,7 +42,7 @@ pub fn replace(path: &Path, bytes: &[u8], durability: Durability) -> io::Result<
 
 /// Atomically replaces a file that only its owner may read, and creates its directory if necessary.
 pub fn replace_secret(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    // A bare file name is in the working directory.
+    // A bare file name has an empty parent, so use the working directory in that case.
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
     fs::create_dir_all(folder)?;
     let mut beside = path.as_os_str().to_owned();
@@ -87,8 +87,8 @@ pub fn remove_durably(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Whether a removal failed for a file that does not exist. A read-only file system rejects even the removal of a
-/// missing file.
+/// Whether `error` came from trying to remove a file that does not exist. A read-only file system reports a read-only
+/// error even for a missing file.
 fn is_removal_of_missing_file(path: &Path, error: &io::Error) -> bool {
     match error.kind() {
         io::ErrorKind::ReadOnlyFilesystem => matches!(path.try_exists(), Ok(false)),

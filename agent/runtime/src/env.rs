@@ -59,8 +59,9 @@ pub trait Listener: Send + Sync {
     /// The bound address, with port zero resolved.
     fn local_address(&self) -> ListenAddress;
 
-    /// Makes future connections probe their peers after 30 idle seconds, and fail after 2 silent minutes. This costs
-    /// too much traffic for a metered uplink.
+    /// Enables keepalive probes on connections that are accepted later. Probing starts after 30 idle seconds, and a
+    /// connection fails after 2 minutes without a response. Avoid this on a metered uplink, because the probes cause
+    /// too much traffic.
     ///
     /// # Errors
     /// The OS rejects a socket option.
@@ -85,7 +86,7 @@ pub trait Datagrams: Send + Sync {
 pub struct QuicSocket {
     /// The socket.
     pub socket: Arc<dyn quinn::AsyncUdpSocket>,
-    /// The largest UDP payload that all paths carry, if it is known. Otherwise QUIC uses 1,200 bytes.
+    /// The largest UDP payload that fits every network path. If this is `None`, QUIC uses 1,200 bytes.
     pub path_mtu: Option<u16>,
 }
 
@@ -123,8 +124,9 @@ pub trait Network: Send + Sync {
     /// The name has no addresses, or no name server is reachable.
     fn look_up<'a>(&'a self, name: &'a str, port: u16) -> BoxFuture<'a, io::Result<Vec<SocketAddr>>>;
 
-    /// Lists the peers of TCP connections that have stopped acknowledging packets, with canonical IP addresses. A peer
-    /// that merely does not read is not listed. Each call examines every socket of the host.
+    /// Lists the TCP peers that have stopped acknowledging packets. The IP addresses are in canonical form. A peer that
+    /// still acknowledges packets but has stopped reading from its socket is not listed. Each call examines every
+    /// socket of the host.
     fn unresponsive_peers(&self) -> BoxFuture<'_, Vec<SocketAddr>> {
         Box::pin(async { Vec::new() })
     }
@@ -213,12 +215,12 @@ impl Random for SystemRandom {
 const QUIC_RECEIVE_BUFFER_BYTES: usize = 4 << 20;
 
 /// How long a TCP connection is idle before the kernel probes it. The time is long because uplinks may be metered.
-const TCP_KEEPALIVE: Duration = Duration::from_secs(300);
+const TCP_KEEPALIVE_IDLE_TIME: Duration = Duration::from_secs(300);
 
 /// Enables TCP keepalive probes, without which a connection to a host that lost power would stay open forever. Accepted
 /// connections inherit the setting from their listener.
 fn enable_keepalive(socket: &impl AsFd) -> io::Result<()> {
-    sockopt::set_tcp_keepidle(socket, TCP_KEEPALIVE)?;
+    sockopt::set_tcp_keepidle(socket, TCP_KEEPALIVE_IDLE_TIME)?;
     Ok(sockopt::set_socket_keepalive(socket, true)?)
 }
 
@@ -259,7 +261,8 @@ impl Network for SystemNetwork {
 
     fn quic_socket(&self, address: SocketAddr) -> io::Result<QuicSocket> {
         let socket = std::net::UdpSocket::bind(address)?;
-        // Best effort: Linux caps the size at net.core.rmem_max, and QUIC retransmits what overflows.
+        // Ignore a failure, because a smaller buffer still works: QUIC retransmits packets that overflow the buffer.
+        // Linux caps the size at `net.core.rmem_max`.
         let _ = sockopt::set_socket_recv_buffer_size(&socket, QUIC_RECEIVE_BUFFER_BYTES);
         let socket = quinn::Runtime::wrap_udp_socket(&quinn::TokioRuntime, socket)?;
         Ok(QuicSocket { socket, path_mtu: None })
@@ -295,7 +298,7 @@ struct TcpListener(tokio::net::TcpListener);
 impl Listener for TcpListener {
     fn accept(&self) -> BoxFuture<'_, io::Result<AcceptedStream>> {
         Box::pin(async move {
-            crate::exhaustion::wait_for_client_descriptor(&self.0).await;
+            crate::exhaustion::wait_for_unreserved_descriptor(&self.0).await;
             let (stream, peer) = self.0.accept().await?;
             stream.set_nodelay(true)?;
             Ok((Box::new(stream) as Box<dyn Stream>, Some(peer)))
@@ -318,7 +321,7 @@ struct UnixListener(tokio::net::UnixListener, PathBuf);
 impl Listener for UnixListener {
     fn accept(&self) -> BoxFuture<'_, io::Result<AcceptedStream>> {
         Box::pin(async move {
-            crate::exhaustion::wait_for_client_descriptor(&self.0).await;
+            crate::exhaustion::wait_for_unreserved_descriptor(&self.0).await;
             let (stream, _) = self.0.accept().await?;
             Ok((Box::new(stream) as Box<dyn Stream>, None))
         })

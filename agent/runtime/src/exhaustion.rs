@@ -7,7 +7,7 @@ use std::os::fd::{AsFd, AsRawFd};
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use agent_core::pressure::accept_descriptor_limit;
+use agent_core::pressure::accept_pause_fd_threshold;
 use rustix::io::{Errno, fcntl_dupfd_cloexec};
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::watch;
@@ -24,7 +24,7 @@ static DESCRIPTOR_SHORTAGE: LazyLock<watch::Sender<()>> = LazyLock::new(watch::S
 static THREAD_SHORTAGE: LazyLock<watch::Sender<()>> = LazyLock::new(watch::Sender::default);
 
 tokio::task_local! {
-    /// Whether the work in [`run_detecting_shortage`] has lacked a descriptor or a thread.
+    /// Whether the future passed to [`run_detecting_shortage`] has failed to get a file descriptor or a thread.
     static WORK_HIT_SHORTAGE: Cell<bool>;
 }
 
@@ -54,10 +54,10 @@ pub fn report_if_spawn_shortage(error: &io::Error) {
 /// Waits until `listener` may accept a connection without using the descriptors that are reserved for checks and files.
 ///
 /// The kernel assigns the lowest free descriptor, so duplicating `listener` shows how many descriptors are in use.
-pub async fn wait_for_client_descriptor(listener: &impl AsFd) {
+pub async fn wait_for_unreserved_descriptor(listener: &impl AsFd) {
     let is_available = || {
         let lowest_free = fcntl_dupfd_cloexec(listener, 0).ok().and_then(|fd| u64::try_from(fd.as_raw_fd()).ok());
-        lowest_free.is_some_and(|used| used < accept_descriptor_limit(getrlimit(Resource::Nofile).current))
+        lowest_free.is_some_and(|used| used < accept_pause_fd_threshold(getrlimit(Resource::Nofile).current))
     };
     while !is_available() {
         signal(&DESCRIPTOR_SHORTAGE);
@@ -86,7 +86,7 @@ pub async fn run_detecting_shortage<T>(
         if !is_failure(&result) {
             return Some(result);
         }
-        // Libraries often hide the cause of their errors.
+        // Libraries often hide the cause of their errors, so test for a descriptor shortage by opening two pipes.
         if let Err(error) = io::pipe().and_then(|first| Ok((first, io::pipe()?))) {
             report_if_descriptor_shortage(&error);
         }
@@ -99,7 +99,7 @@ pub async fn run_detecting_shortage<T>(
 /// blocking work for an existing thread, but panics if it has no such thread.
 pub async fn keep_blocking_thread_alive() {
     loop {
-        // This fails only while the runtime shuts down.
+        // Ignore the error, which occurs only while the runtime shuts down.
         let _ = spawn_blocking(|| ()).await;
         tokio::time::sleep(THREAD_KEEP_ALIVE * 2 / 3).await;
     }

@@ -1,7 +1,8 @@
 //! Shares a bounded resource between recurring jobs, so that jobs which hang cannot starve the others.
 //!
-//! Jobs wait in the order of their arrival. The queue records each job's last run. The jobs that were slow in their
-//! last run share at most three quarters of the capacity, and a job reserves as many units as it last needed.
+//! Jobs wait in the order of their arrival. The queue records how each job behaved in its last run. Jobs that were slow
+//! in that run share at most three quarters of the capacity. Each job reserves as many units as it needed in its last
+//! run.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -37,7 +38,7 @@ struct LastRun {
 /// The reason that a running job cannot acquire more units.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GrowError {
-    /// Other jobs hold the units. The job's next permit will be large enough.
+    /// Other jobs hold the missing units. On this job's next run, its permit will be large enough.
     Busy,
     /// The job needs more than the capacity.
     TooLarge,
@@ -122,10 +123,10 @@ impl Drop for DelayedJobGuard<'_> {
 }
 
 impl Permit {
-    /// Raises the job's use to `units`, without waiting: jobs that wait while they hold units could deadlock.
+    /// Grows this permit to `units` units. Never waits, because jobs could deadlock if they waited while holding units.
     ///
     /// # Errors
-    /// [`GrowError`].
+    /// Other jobs hold the missing units, or `units` exceeds the capacity; see [`GrowError`].
     pub fn grow_to(&mut self, units: u32) -> Result<(), GrowError> {
         if units > self.queue.capacity {
             return Err(GrowError::TooLarge);
@@ -165,7 +166,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn jobs_that_hang_leave_capacity_for_the_others() {
+    async fn a_quick_job_is_not_delayed_by_hung_jobs() {
         let queue = FairQueue::new(8);
         for number in 0..40 {
             let queue = queue.clone();
@@ -185,7 +186,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_job_that_was_denied_extra_capacity_reserves_it_up_front_on_the_next_run() {
+    async fn a_job_reserves_more_capacity_if_its_previous_run_was_denied_extra_capacity() {
         let queue = FairQueue::new(8);
         let (other, mut first) = (queue.acquire("other".into(), 5).await, queue.acquire("job".into(), 1).await);
         assert_eq!(

@@ -1,4 +1,5 @@
-//! Detects file changes with inotify. It watches the parent directory, so it also notices a replaced file.
+//! Detects file changes with inotify. The watch is on the parent directory, so it also detects the replacement of a
+//! file.
 //!
 //! An idle watch uses no CPU. Remote changes on a network file system are not detected and require a reload.
 
@@ -23,8 +24,8 @@ pub struct FileWatch {
     name: Option<OsString>,
 }
 
-/// The symlink that Kubernetes replaces when a volume's files change. The files are symlinks that resolve through this
-/// one.
+/// The symlink that Kubernetes replaces when a volume's files change. Each file in the volume is itself a symlink that
+/// resolves through `..data`.
 const KUBERNETES_DATA_LINK: &[u8] = b"..data";
 
 impl FileWatch {
@@ -74,7 +75,7 @@ impl FileWatch {
         let Some(events) = &self.events else { return std::future::pending().await };
         loop {
             let mut ready = events.readable().await?;
-            if let Ok(ours) = ready.try_io(|events| self.read_events_for_change(events.get_ref())) {
+            if let Ok(ours) = ready.try_io(|events| self.read_events_and_detect_change(events.get_ref())) {
                 match ours? {
                     true => return Ok(()),
                     false => continue,
@@ -84,7 +85,7 @@ impl FileWatch {
     }
 
     /// Reads the pending events, and returns whether any concerns the watched file.
-    fn read_events_for_change(&self, events: &OwnedFd) -> io::Result<bool> {
+    fn read_events_and_detect_change(&self, events: &OwnedFd) -> io::Result<bool> {
         let mut buffer = [MaybeUninit::uninit(); BUFFER_BYTES];
         let mut reader = inotify::Reader::new(events, &mut buffer);
         let mut ours = false;

@@ -29,7 +29,8 @@ fn read_with_root(root: &Path) -> HostMemory {
             }
             _ => continue,
         };
-        // Inside a container, the only visible cgroup may be the container's own, at the root of the mount.
+        // Read the limits of the cgroup and all its ancestors. Inside a container, the only visible cgroup may be the
+        // container's own, at the root of the mount.
         for group in Path::new(group.trim_start_matches('/')).ancestors() {
             let limit = |file: &&str| text(&Path::new(mount).join(group).join(file)).trim().parse::<u64>().ok();
             limits.extend(files.iter().filter_map(limit));
@@ -42,7 +43,7 @@ fn read_with_root(root: &Path) -> HostMemory {
 mod tests {
     use super::*;
 
-    fn read_from(files: &[(&str, &str)]) -> HostMemory {
+    fn read_with_fake_files(files: &[(&str, &str)]) -> HostMemory {
         let root = tempfile::tempdir().unwrap();
         for (path, content) in files {
             let path = root.path().join(path);
@@ -53,8 +54,8 @@ mod tests {
     }
 
     #[test]
-    fn the_lowest_limit_of_the_cgroup_and_its_ancestors_applies() {
-        let unified = read_from(&[
+    fn the_memory_limit_is_the_minimum_over_the_cgroup_and_its_ancestors() {
+        let unified = read_with_fake_files(&[
             ("proc/meminfo", "MemTotal:         90112 kB\nMemFree: 1 kB\n"),
             ("proc/self/cgroup", "0::/system.slice/lictor.service\n"),
             ("sys/fs/cgroup/system.slice/memory.max", "1000\n"),
@@ -62,7 +63,7 @@ mod tests {
             ("sys/fs/cgroup/system.slice/lictor.service/memory.high", "max\n"),
         ]);
         assert_eq!(unified, HostMemory { total: Some(88 << 20), cgroup: Some(1000), ..HostMemory::default() });
-        let container = read_from(&[
+        let container = read_with_fake_files(&[
             ("proc/self/cgroup", "5:cpu,cpuacct:/docker/1\n4:memory:/docker/1\n"),
             ("sys/fs/cgroup/memory/memory.limit_in_bytes", "3000\n"),
         ]);
@@ -73,7 +74,8 @@ mod tests {
     #[test]
     fn the_commit_limit_applies_only_if_overcommit_is_disabled() {
         let meminfo = ("proc/meminfo", "CommitLimit:  3 kB\n");
-        let commit_limit = |mode| read_from(&[meminfo, ("proc/sys/vm/overcommit_memory", mode)]).commit_limit;
+        let commit_limit =
+            |mode| read_with_fake_files(&[meminfo, ("proc/sys/vm/overcommit_memory", mode)]).commit_limit;
         assert_eq!(["0\n", "2\n"].map(commit_limit), [None, Some(3 << 10)]);
     }
 }

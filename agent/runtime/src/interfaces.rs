@@ -30,7 +30,7 @@ pub struct Interface {
 
 impl Interface {
     fn from_if_addrs(found: &if_addrs::Interface, default_route: Option<&str>) -> Interface {
-        // A secondary address may have its own label, such as eth0:1.
+        // Strip the label from the name: a secondary address may be listed under a name such as `eth0:1`.
         let name = found.name.split(':').next().unwrap_or_default().to_owned();
         Interface {
             address: found.ip(),
@@ -55,7 +55,8 @@ impl Interface {
 /// Every address of this host, by interface.
 pub fn all() -> Vec<Interface> {
     let mut found = if_addrs::get_if_addrs().unwrap_or_default();
-    // The C library lists interfaces once for each family.
+    // Sort to group the addresses by interface, because the C library lists the interfaces once for each address
+    // family.
     found.sort_by_key(|found| found.index);
     let routes = fs::read_to_string("/proc/net/route").unwrap_or_default();
     let default_route = default_route_interface(&routes);
@@ -95,7 +96,8 @@ fn default_route_interface(routes: &str) -> Option<&str> {
 fn is_host_only_bridge(name: &str) -> bool {
     let interfaces = Path::new("/sys/class/net");
     let entries = |folder: PathBuf| Some(fs::read_dir(folder).ok()?.flatten().map(|entry| entry.file_name()));
-    // A bond or a virtual network has no device itself, but is layered on interfaces that do.
+    // A bond or a virtual network has no `device` entry of its own, but has `lower_` entries for the interfaces that it
+    // is layered on.
     let leads_out = |port: OsString| {
         let mut entries = entries(interfaces.join(port)).into_iter().flatten();
         entries.any(|entry| entry == "device" || entry.to_string_lossy().starts_with("lower_"))
@@ -124,7 +126,7 @@ mod tests {
         eth2\t00000000\t0101FEA9\t3\t0\t0\t9\t00000000\n";
 
     #[test]
-    fn the_default_route_is_the_first_with_a_zero_mask() {
+    fn the_first_route_with_a_zero_mask_is_the_default_route() {
         assert_eq!(default_route_interface(ROUTES), Some("eth0"));
         assert_eq!(default_route_interface(""), None);
     }

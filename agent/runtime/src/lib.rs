@@ -4,16 +4,17 @@
 //!   seed. No other code reads the wall clock. Monotonic time is Tokio's, which the simulator pauses.
 //! - [`durable_file`] and [`draft_file`] replace files atomically. [`mirrored`] protects files whose format has no
 //!   space for a checksum.
-//! - [`telemetry`] has the log, request IDs and metrics. It does not use the `metrics` crate, whose recorder is global,
-//!   because the simulator runs many agents in one process. Gauges are computed on request, so nothing ticks.
+//! - [`telemetry`] has the log, request IDs and metrics. It does not use the `metrics` crate, because that crate's
+//!   recorder is global and the simulator runs many agents in one process. Gauges are computed on request, so they need
+//!   no timer.
 //! - [`process_group`], [`reexec`] and [`notify`] handle child processes, re-execution and the service manager.
-//! - [`shortages`] lists the resources that are short. [`fair_queue`] shares a bounded resource, such as the threads of
-//!   [`resolver`].
+//! - [`shortages`] lists the current resource shortages. [`fair_queue`] shares a bounded resource, such as the threads
+//!   of [`resolver`].
 //! - [`release_files`] stores the downloads of releases, and [`disk_space`] measures free space.
 //! - [`task`] spawns tasks without compiling Tokio's task code for each of them.
 //! - [`exhaustion`] notices a lack of descriptors or threads.
 //! - [`crash_guard`] finds the plugin or template that crashes the process.
-//! - [`crash_log`] keeps the recent log, and the last lines and the reason of a crash.
+//! - [`crash_log`] keeps the recent log. For a crash, it saves the last lines and the reason.
 //! - [`interfaces`] and [`sockaddr`] list the host's addresses and evaluate go-sockaddr expressions.
 
 pub mod accept;

@@ -2,8 +2,9 @@
 //!
 //! Each file has two checksummed copies, `NAME.copy` and `NAME.copy2`, so its content survives damage to any one of the
 //! three files, or to the original and one copy. A copy also records the original's modification time. Editing a file
-//! changes that time, and a failing disk does not. A file that differs from its copies is therefore either restored or
-//! accepted as edited. If the evidence fits both damage and an edit, reading fails. Everything here blocks.
+//! changes that time, but disk corruption does not. So if a file differs from its copies, the modification time
+//! determines whether the file is restored or accepted as edited. Reading fails if it is unclear whether the file was
+//! damaged or edited. All functions block.
 //!
 //! ```text
 //! copy: CRC-32 of the file name and the rest (4 bytes), modification time in seconds (8), content
@@ -20,8 +21,8 @@ use crate::durable_file::{checksum, read_bounded, remove_durably, replace_secret
 /// The extensions that are appended to a file's name for its copies.
 pub const COPY_EXTENSIONS: [&str; 2] = ["copy", "copy2"];
 
-/// The time by which written files are backdated, so that an immediate edit is detectable even with FAT's coarse
-/// timestamps.
+/// How far a written file's modification time is set into the past. Backdating makes an immediate edit detectable even
+/// with FAT's coarse timestamps.
 const MODIFICATION_TIME_BACKDATE: Duration = Duration::from_secs(2);
 
 /// How a usable file compares with its copies.
@@ -80,7 +81,8 @@ pub fn read(path: &Path) -> io::Result<Vec<u8>> {
 pub fn read_validated(path: &Path, is_valid: impl Fn(&[u8]) -> bool) -> io::Result<Vec<u8>> {
     let (condition, content) = inspect(path).inspect_err(|error| {
         if error.kind() == io::ErrorKind::NotFound {
-            // The copies may hold a secret. If their removal fails, the next write replaces them.
+            // The file is missing, so remove its copies, which may hold a secret. If the removal fails, the next write
+            // replaces the copies.
             let _ = remove_copies(path);
         }
     })?;
@@ -115,7 +117,8 @@ pub fn read_validated(path: &Path, is_valid: impl Fn(&[u8]) -> bool) -> io::Resu
 /// Returns the condition and the correct content of a file. Writes nothing.
 ///
 /// # Errors
-/// The file cannot be read, or [`io::ErrorKind::InvalidData`] if its correct content is unknown.
+/// The file cannot be read, or its correct content is unknown. In the second case, the error kind is
+/// [`io::ErrorKind::InvalidData`].
 pub fn inspect(path: &Path) -> io::Result<(FileIntegrity, Vec<u8>)> {
     let modified = fs::metadata(path)?.mtime();
     let found = match read_bounded(path) {
@@ -200,7 +203,7 @@ fn read_copy(path: &Path, copy: &Path) -> Option<IntactCopy> {
     let (modified, content) = rest.split_first_chunk()?;
     let modified = i64::from_le_bytes(*modified);
     let has_original_time = fs::metadata(copy).ok()?.mtime() == modified;
-    // Prereleases of 0.7 did not include the file name in the checksum.
+    // Also accept a checksum that does not cover the file name, because prereleases of 0.7 wrote such checksums.
     let is_intact = [copy_checksum(path, rest), checksum(rest)].contains(&u32::from_le_bytes(*expected));
     is_intact.then(|| IntactCopy { content: content.to_vec(), modified, has_original_time })
 }
@@ -212,7 +215,7 @@ fn restore(path: &Path, content: &[u8]) -> io::Result<()> {
     fs::set_permissions(path, permissions)
 }
 
-/// Writes the copies. The file is usable without them.
+/// Writes the copies of a file. A failure is only logged, because the file is usable without its copies.
 fn write_checksummed_copies(path: &Path, bytes: &[u8]) {
     let write_copies = || {
         // Keep no copies of a symlink, because the operator manages its target.
@@ -293,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn reading_a_changed_file_fails_if_the_change_could_be_either_an_edit_or_corruption() {
+    fn reading_fails_if_an_edit_cannot_be_distinguished_from_corruption() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("node-id");
         let cases: [(&str, fn(&Path)); 3] = [

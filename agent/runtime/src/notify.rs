@@ -1,7 +1,8 @@
 //! Notifies the service manager of readiness, reloads, shutdown and liveness.
 //!
-//! Implements `sd_notify(3)` and `sd_watchdog_enabled(3)`: datagrams to the socket in `NOTIFY_SOCKET`, if it is set.
-//! Sending never blocks, so a manager that does not read loses messages.
+//! Implements `sd_notify(3)` and `sd_watchdog_enabled(3)`. Notifications are sent as datagrams to the socket in
+//! `NOTIFY_SOCKET`, if that variable is set. Sending never blocks, so messages are lost if the manager does not read
+//! them.
 
 use std::env;
 use std::io;
@@ -15,7 +16,7 @@ use tokio::time::{Interval, MissedTickBehavior, interval};
 
 /// The connection to the service manager, if there is one.
 pub struct ServiceManager {
-    /// The socket, and the manager's address unless the socket is connected.
+    /// The socket and the manager's address. The address is `None` if the socket is already connected.
     socket: Option<(UnixDatagram, Option<SocketAddr>)>,
     heartbeat_interval: Option<Duration>,
 }
@@ -76,11 +77,12 @@ impl ServiceManager {
         }
     }
 
-    /// Uses a parent process that has passed a connected datagram socket as the standard input.
+    /// Uses the parent process as the service manager. The parent must have passed a connected datagram socket as the
+    /// standard input.
     ///
     /// # Errors
     /// The standard input is closed.
-    pub fn on_standard_input(heartbeat_interval: Duration) -> io::Result<ServiceManager> {
+    pub fn via_stdin_socket(heartbeat_interval: Duration) -> io::Result<ServiceManager> {
         let socket = UnixDatagram::from(io::stdin().as_fd().try_clone_to_owned()?);
         socket.set_nonblocking(true)?;
         Ok(ServiceManager { socket: Some((socket, None)), heartbeat_interval: Some(heartbeat_interval) })

@@ -27,7 +27,7 @@ pub fn raise_limit() {
 pub fn restore_limit(process_id: Option<u32>) {
     let process = process_id.and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
     if let (Some(process), Some(inherited)) = (process, INHERITED_LIMIT.get()) {
-        // This fails if the process has exited or changed its user.
+        // Ignore the error, which occurs if the child has exited or changed its user.
         let _ = prlimit(Some(process), Resource::Nofile, *inherited);
     }
 }

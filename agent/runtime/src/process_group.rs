@@ -21,7 +21,7 @@ impl ProcessGroup {
 impl Drop for ProcessGroup {
     fn drop(&mut self) {
         if let Some(leader) = self.0 {
-            // The group may have just exited, in which case there is nothing to kill.
+            // Ignore the error: the group may have just exited, in which case there is nothing to kill.
             let _ = kill_process_group(leader, Signal::KILL);
         }
     }

@@ -6,15 +6,15 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 
 /// The environment variables that mimalloc reads once at startup. The first sets how long freed memory is retained, in
-/// milliseconds (default 1000). The second sets how often a thread reclaims its blocks that other threads have freed,
-/// as a number of allocations (default 10000).
+/// milliseconds (default 1000). The second sets how many allocations a thread makes before it reclaims those of its
+/// blocks that other threads have freed (default 10000).
 const EAGER_RELEASE_VARIABLES: [(&str, &str); 2] = [("MIMALLOC_PURGE_DELAY", "0"), ("MIMALLOC_GENERIC_COLLECT", "100")];
 
 /// Re-executes with the allocator set to return freed memory to the OS immediately, unless the allocator is already
 /// configured.
 ///
-/// By default, memory is returned only when the thread that freed it allocates again, so an idle agent keeps its peak
-/// usage. Returns only if there is nothing to do or the exec fails.
+/// By default, memory is released only when the thread that freed it allocates again, so an idle agent keeps its peak
+/// usage. This function returns only if there is nothing to do or the exec fails.
 ///
 /// # Errors
 /// The binary could not be re-executed.

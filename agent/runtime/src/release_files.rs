@@ -1,7 +1,8 @@
-//! An agent's store of the downloads of releases, in `DATA_DIR/releases/files`.
+//! Stores an agent's downloaded release files in `DATA_DIR/releases/files`.
 //!
-//! A file grows as `DIGEST.part`, and is renamed to `DIGEST` once it matches its digest. Each chunk is synced, so a
-//! power cut costs at most one chunk. Every operation finishes on a blocking thread even if its future is dropped.
+//! A file is named `DIGEST.part` during its download, and is renamed to `DIGEST` once its content matches the digest.
+//! Each chunk is synced, so a power cut loses at most one chunk. Every operation finishes on a blocking thread even if
+//! its future is dropped.
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File, OpenOptions};
@@ -24,11 +25,11 @@ use crate::task::spawn_blocking;
 /// The maximum total size of the files.
 const STORE_BYTES_MAX: u64 = 4 << 30;
 
-/// The size that a smaller file counts as, which bounds the number of files.
+/// Each stored file counts as at least this many bytes toward the total size. This minimum bounds the number of files.
 const COUNTED_FILE_BYTES_MIN: u64 = 256 << 10;
 
 /// The free space that a file must leave for the agent's other data.
-const RESERVE_BYTES: u64 = 8 << 20;
+const FREE_SPACE_RESERVE_BYTES: u64 = 8 << 20;
 
 const PARTIAL_EXTENSION: &str = "part";
 
@@ -41,7 +42,8 @@ pub enum StoreError {
     /// The store would exceed its size limit. Nothing was written.
     #[error("the stored release files would exceed {} GiB", STORE_BYTES_MAX >> 30)]
     Full,
-    /// The content is longer than the file, or the whole file was wrong and has been discarded.
+    /// The data extends beyond the file's expected size, or the completed file did not match its digest and has been
+    /// discarded.
     #[error("the file does not match its digest")]
     Mismatch,
     /// The disk has failed.
@@ -77,15 +79,16 @@ pub fn measure(content: impl Read) -> io::Result<BlobRef> {
 pub struct FileStore(Arc<Files>);
 
 impl FileStore {
-    /// Opens the store of a data directory. Its own directory is created with the first file.
+    /// Opens the store in a data directory. The store's subdirectory is created when the first file is added.
     pub fn new(data_dir: Option<&Path>) -> FileStore {
         let configured = data_dir.map(|path| path.join("releases").join("files"));
         let is_used = watch::Sender::new(configured.as_deref().is_some_and(Path::is_dir));
         FileStore(Arc::new(Files { configured, is_used, ..Files::default() }))
     }
 
-    /// Watches whether the store may have files. Each new file counts as a change.
-    pub fn watch_use(&self) -> watch::Receiver<bool> {
+    /// Returns a receiver whose value is true if the store may contain files. The receiver is notified of each new
+    /// file.
+    pub fn watch_may_contain_files(&self) -> watch::Receiver<bool> {
         self.0.is_used.subscribe()
     }
 
@@ -97,16 +100,20 @@ impl FileStore {
         spawn_blocking(move || work(&files)).await.map_err(io::Error::other)?
     }
 
-    /// Appends the part of `data` that continues the stored bytes, and returns the offset of the next chunk. That
-    /// offset is the file's size only if the file is complete and durable. Offset 0 verifies a complete file.
+    /// Appends `data`, which starts at `offset` in the file, and returns the offset of the next chunk. Only the part of
+    /// `data` that directly follows the stored bytes is written. The returned offset equals the file's size only if the
+    /// file is complete and durable. If `offset` is 0 and the file is already complete, its digest is verified.
     ///
     /// # Errors
-    /// [`StoreError`]. The rest of the file must fit, so an empty chunk checks the space ahead of a download.
+    /// The data cannot be stored; see [`StoreError`]. If the file is incomplete, the call checks that there is space
+    /// for all of its remaining bytes. A caller can therefore append an empty chunk to check for space before a
+    /// download.
     pub async fn append(&self, blob: BlobRef, offset: u64, data: Vec<u8>) -> Result<u64, StoreError> {
         self.run(move |files| files.append(&blob, offset, &data)).await
     }
 
-    /// Reads a chunk of a complete file, or with `accepts_partial` of any file. Offset 0 verifies a complete file.
+    /// Reads a chunk of a complete file. If `accepts_partial` is true, the file may also be partial. If `offset` is 0
+    /// and the file is complete, its digest is verified.
     ///
     /// # Errors
     /// The disk has failed.
@@ -119,13 +126,13 @@ impl FileStore {
     /// # Errors
     /// The disk has failed.
     pub async fn verified_path(&self, blob: BlobRef) -> Result<Option<PathBuf>, StoreError> {
-        self.run(move |files| Ok(files.complete_path(&blob, true)?)).await
+        self.run(move |files| Ok(files.find_complete_file(&blob, true)?)).await
     }
 
-    /// The stored bytes of a complete or partial file.
+    /// The number of bytes that are stored for a complete or partial file.
     pub async fn stored_bytes(&self, blob: BlobRef) -> u64 {
         let measuring = self.run(move |files| {
-            let path = files.complete_path(&blob, false)?.or_else(|| files.partial_path(&blob));
+            let path = files.find_complete_file(&blob, false)?.or_else(|| files.partial_path(&blob));
             Ok(path.map_or(0, |path| file_length(&path)).min(blob.size))
         });
         measuring.await.unwrap_or(0)
@@ -180,7 +187,7 @@ impl Files {
         self.configured.as_deref().or_else(|| self.temporary.get().map(TempDir::path))
     }
 
-    /// Requires the `writing` lock.
+    /// Creates the store's directory if necessary, and returns its path. The caller must hold the `writing` lock.
     fn create_directory(&self) -> io::Result<&Path> {
         let directory = match self.directory() {
             Some(directory) => directory,
@@ -201,11 +208,11 @@ impl Files {
         Some(self.directory()?.join(blob.digest.hex()).with_extension(PARTIAL_EXTENSION))
     }
 
-    /// The path of a complete file. With `verifies`, a damaged file is deleted.
-    fn complete_path(&self, blob: &BlobRef, verifies: bool) -> io::Result<Option<PathBuf>> {
+    /// The path of a complete file. If `verifies` is true, the digest is checked and a damaged file is deleted.
+    fn find_complete_file(&self, blob: &BlobRef, verifies: bool) -> io::Result<Option<PathBuf>> {
         let Some(path) = self.directory().map(|directory| directory.join(blob.digest.hex())) else { return Ok(None) };
         let Some(file) = none_if_missing(File::open(&path))? else { return Ok(None) };
-        // The request may have the wrong size, which must not delete a good file.
+        // Do not delete the file if the sizes differ: the file may be intact, and the size in the request may be wrong.
         if file.metadata()?.len() != blob.size {
             return Ok(None);
         }
@@ -228,7 +235,7 @@ impl Files {
     }
 
     fn read(&self, blob: &BlobRef, offset: u64, accepts_partial: bool) -> io::Result<Option<Vec<u8>>> {
-        let path = self.complete_path(blob, offset == 0)?;
+        let path = self.find_complete_file(blob, offset == 0)?;
         let is_complete = path.is_some();
         let Some(path) = path.or_else(|| self.partial_path(blob).filter(|_| accepts_partial)) else { return Ok(None) };
         let Some(mut file) = none_if_missing(File::open(path))? else { return Ok(None) };
@@ -244,7 +251,7 @@ impl Files {
         if used.saturating_add(bytes) > STORE_BYTES_MAX {
             return Err(StoreError::Full);
         }
-        match (bytes + RESERVE_BYTES).saturating_sub(available_bytes(directory)?) {
+        match (bytes + FREE_SPACE_RESERVE_BYTES).saturating_sub(available_bytes(directory)?) {
             0 => Ok(()),
             missing => Err(StoreError::NoSpace(missing)),
         }
@@ -255,7 +262,7 @@ impl Files {
             return Err(StoreError::Mismatch);
         }
         let _writing = self.writing.lock();
-        if self.complete_path(blob, offset == 0)?.is_some() {
+        if self.find_complete_file(blob, offset == 0)?.is_some() {
             return Ok(blob.size);
         }
         let directory = self.create_directory()?;
@@ -279,13 +286,18 @@ impl Files {
         file.sync_data()?;
         match stored + new.len() as u64 {
             stored if stored < blob.size => Ok(stored),
-            _ => seal(blob, &partial, &complete, directory).map(|()| blob.size),
+            _ => verify_and_commit_download(blob, &partial, &complete, directory).map(|()| blob.size),
         }
     }
 }
 
-/// Gives a whole file its final name, or discards it.
-fn seal(blob: &BlobRef, partial: &Path, complete: &Path, directory: &Path) -> Result<(), StoreError> {
+/// Renames a fully downloaded file to its final name, or deletes the file if it does not match its digest.
+fn verify_and_commit_download(
+    blob: &BlobRef,
+    partial: &Path,
+    complete: &Path,
+    directory: &Path,
+) -> Result<(), StoreError> {
     if measure(File::open(partial)?).ok() != Some(*blob) {
         durable_file::remove(partial)?;
         return Err(StoreError::Mismatch);
@@ -303,7 +315,7 @@ mod tests {
     const CONTENT: &[u8] = b"0123456789";
 
     #[tokio::test]
-    async fn a_partial_file_resumes_after_a_restart_and_ignores_repeated_or_early_chunks() {
+    async fn a_download_resumes_after_a_restart_and_skips_repeated_bytes_and_chunks_that_leave_a_gap() {
         let (disk, blob) = (tempfile::tempdir().unwrap(), BlobRef::of(CONTENT));
         assert_eq!(FileStore::new(Some(disk.path())).append(blob, 0, CONTENT[..4].to_vec()).await.unwrap(), 4);
 
@@ -323,7 +335,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_wrong_or_damaged_file_is_discarded_but_a_wrong_size_deletes_nothing() {
+    async fn a_corrupt_file_is_deleted_but_a_request_with_the_wrong_size_deletes_nothing() {
         let (store, blob) = (FileStore::default(), BlobRef::of(CONTENT));
         assert!(matches!(store.append(blob, 0, vec![0; 10]).await, Err(StoreError::Mismatch)));
         assert_eq!(store.stored_bytes(blob).await, 0);
@@ -337,7 +349,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_file_that_cannot_fit_is_rejected_before_its_first_byte() {
+    async fn an_oversized_file_is_rejected_before_any_data_is_written() {
         let (store, blob) = (FileStore::default(), BlobRef { size: STORE_BYTES_MAX + 1, ..BlobRef::of(CONTENT) });
         assert!(matches!(store.append(blob, 0, Vec::new()).await, Err(StoreError::Full)));
         assert!(store.digests().await.unwrap().is_empty());

@@ -1,9 +1,10 @@
 //! Resolves host names without using the threads that the runtime needs for file access.
 //!
 //! The C library does the lookup, so `/etc/hosts`, search domains, name service modules and a changed `resolv.conf`
-//! apply exactly as for other programs; a DNS library would imitate only some of them. Because the C call cannot be
-//! canceled, each lookup has its own thread. Concurrent lookups of one name share a thread. A [`FairQueue`] bounds the
-//! number of threads, and reserves some threads for names that have not timed out before.
+//! apply exactly as for other programs. A DNS library would imitate only some of these features. Because the C call
+//! cannot be canceled, each lookup runs on a dedicated thread, but concurrent lookups of the same name share one
+//! thread. A [`FairQueue`] bounds the number of threads, and reserves some threads for names that have not timed out
+//! before.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
@@ -77,13 +78,13 @@ impl Resolver {
         let running = self.pending().get(name).cloned();
         let mut pending = match running {
             Some(pending) => pending,
-            None => self.start(name).await?,
+            None => self.start_lookup(name).await?,
         };
         let answer = pending.wait_for(Option::is_some).await.map_err(io::Error::other)?.clone();
         answer.unwrap_or(Ok(Vec::new())).map_err(|(kind, message)| io::Error::new(kind, message))
     }
 
-    async fn start(self: &Arc<Self>, name: &str) -> io::Result<PendingLookup> {
+    async fn start_lookup(self: &Arc<Self>, name: &str) -> io::Result<PendingLookup> {
         // `localhost` needs no name server, so its lookup does not queue behind lookups that need a name server.
         let permit = if is_localhost(name) { None } else { Some(self.threads.acquire(name.to_owned(), 1).await) };
         let mut pending = self.pending();

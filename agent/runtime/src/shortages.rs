@@ -6,12 +6,13 @@ use std::collections::BTreeMap;
 use agent_core::shortage::{Resource, Shortage};
 use tokio::sync::watch;
 
-/// The description of each resource that is short.
+/// A description of each current shortage, by resource.
 #[derive(Debug, Default)]
 pub struct Shortages(watch::Sender<BTreeMap<Resource, String>>);
 
 impl Shortages {
-    /// Starts, updates or ends a shortage. Only its start and its end are logged and signaled.
+    /// Records that a shortage has started, changed or ended. Only the start and the end of a shortage are logged and
+    /// signaled to subscribers.
     pub fn set(&self, resource: Resource, detail: Option<String>) {
         self.0.send_if_modified(|current| match detail {
             Some(detail) => {

@@ -146,7 +146,8 @@ fn evaluate_source_stage<'a>(words: &[&str], host: &'a [Interface]) -> Result<Va
     })
 }
 
-/// Filters for forwardable addresses on interfaces that are up. Addresses on the default route's interface come first.
+/// Keeps only the forwardable addresses of interfaces that are up. Addresses on the default route's interface come
+/// first.
 fn routable_addresses(mut found: Vec<&Interface>) -> Vec<&Interface> {
     found.retain(|found| is_forwardable(found) && found.flags & UP != 0);
     sort(&mut found, &[(by_default_route, false), (by_type, false), (by_size, false)]);
@@ -190,7 +191,7 @@ fn evaluate_later_stage<'a>(words: &[&str], mut found: Vec<&'a Interface>) -> Re
     Ok(Value::Interfaces(found))
 }
 
-/// Drops the first `count` items. A negative count keeps that many at the end.
+/// Drops the first `count` items. If `count` is negative, keeps only the last `-count` items.
 fn apply_offset(found: &mut Vec<&Interface>, count: isize) -> Result<(), String> {
     let places = count.unsigned_abs();
     let front = if count < 0 { found.len().checked_sub(places) } else { Some(places) };

@@ -1,21 +1,22 @@
 //! Finds the TCP peers that have stopped acknowledging packets.
 //!
-//! `TCP_USER_TIMEOUT` would close their connections, but also those of living peers that do not read for a while. The
-//! kernel's socket table tells the two apart: a living peer acknowledges the probes of its full receive window.
+//! `TCP_USER_TIMEOUT` would close the connections of such peers, but also the connections of live peers that stop
+//! reading for a while. The kernel's socket table distinguishes the two cases: a live peer acknowledges window probes
+//! even when its receive window is full.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader};
 use std::net::{IpAddr, SocketAddr};
 
-/// The number of consecutive retransmissions that marks a peer as unresponsive. They take at least 12 seconds.
-const RETRANSMISSIONS_MIN: u32 = 6;
+/// A peer counts as unresponsive after this many consecutive retransmissions, which take at least 12 seconds.
+const UNRESPONSIVE_RETRANSMISSIONS_MIN: u32 = 6;
 
-/// The number of unanswered keepalive or window probes that marks a peer as unresponsive.
-const PROBES_MIN: u32 = 4;
+/// A peer counts as unresponsive after this many unanswered keepalive or window probes.
+const UNRESPONSIVE_PROBES_MIN: u32 = 4;
 
 /// Lists the unresponsive peers of this network namespace, with canonical IP addresses. Blocks the thread.
 pub(crate) fn read_unresponsive() -> Vec<SocketAddr> {
-    // The second file does not exist without IPv6.
+    // Skip a file that cannot be opened, because `tcp6` does not exist on a host without IPv6.
     let files = ["/proc/self/net/tcp", "/proc/self/net/tcp6"].into_iter().filter_map(|path| File::open(path).ok());
     let rows = files.flat_map(|file| BufReader::new(file).lines().map_while(Result::ok));
     rows.filter_map(|row| unresponsive_peer(&row)).collect()
@@ -25,7 +26,8 @@ fn unresponsive_peer(row: &str) -> Option<SocketAddr> {
     let columns: Vec<&str> = row.split_ascii_whitespace().collect();
     let [_, _, peer, _, _, _, retransmissions, _, probes, ..] = columns[..] else { return None };
     let (retransmissions, probes) = (u32::from_str_radix(retransmissions, 16).ok()?, probes.parse::<u32>().ok()?);
-    (retransmissions >= RETRANSMISSIONS_MIN || probes >= PROBES_MIN).then(|| parse_address(peer))?
+    (retransmissions >= UNRESPONSIVE_RETRANSMISSIONS_MIN || probes >= UNRESPONSIVE_PROBES_MIN)
+        .then(|| parse_address(peer))?
 }
 
 /// Parses `IP:PORT` in hexadecimal. The IP address consists of 32-bit words in the byte order of the host.

@@ -15,11 +15,11 @@ pub struct Block {
     keys: Map<String, Value>,
     /// The keys that have been requested, for "did you mean" hints.
     known: Vec<&'static str>,
-    /// The first key that was rejected in the root block or below it.
+    /// The first key that was rejected as unknown in the root block or in any nested block.
     rejected: Arc<OnceLock<UnknownKey>>,
 }
 
-/// A key that its block does not have.
+/// A key that is not a known setting of the block in which it appears.
 #[derive(Clone, Debug)]
 pub struct UnknownKey {
     /// The dotted path of the block, without labels.
@@ -40,7 +40,7 @@ impl Block {
         Block { path: self.full_key_name(key), keys, known: Vec::new(), rejected: Arc::clone(&self.rejected) }
     }
 
-    /// Runs a decoder, and returns the key that it has rejected as unknown.
+    /// Runs `decode`, and returns the key that `decode` rejected as unknown, if any.
     pub fn find_unknown_key<T>(self, decode: impl FnOnce(Block) -> Result<T, String>) -> Option<UnknownKey> {
         let rejected = Arc::clone(&self.rejected);
         decode(self).err().and_then(|_| rejected.get().cloned())
@@ -77,7 +77,7 @@ impl Block {
     /// Takes a boolean, which may be quoted.
     ///
     /// # Errors
-    /// As [`Block::take_string`].
+    /// The value has the wrong type or format, as in [`Block::take_string`].
     pub fn take_bool(&mut self, key: &'static str) -> Result<Option<bool>, String> {
         match self.take(key) {
             None => Ok(None),
@@ -90,7 +90,7 @@ impl Block {
     /// Takes a non-negative integer, which may be quoted.
     ///
     /// # Errors
-    /// As [`Block::take_string`].
+    /// The value has the wrong type or format, as in [`Block::take_string`].
     pub fn take_number(&mut self, key: &'static str) -> Result<Option<u64>, String> {
         match self.take(key) {
             None => Ok(None),
@@ -103,7 +103,7 @@ impl Block {
     /// Takes a file mode: an HCL number such as `0644`, or a string of octal digits.
     ///
     /// # Errors
-    /// As [`Block::take_string`].
+    /// The value has the wrong type or format, as in [`Block::take_string`].
     pub fn take_file_mode(&mut self, key: &'static str) -> Result<Option<u32>, String> {
         let Some(value) = self.take(key) else { return Ok(None) };
         let mode = match &value {
@@ -120,7 +120,7 @@ impl Block {
     /// Takes a file mode from a TOML file. The digits are read as octal, whether or not they are quoted.
     ///
     /// # Errors
-    /// As [`Block::take_string`].
+    /// The value has the wrong type or format, as in [`Block::take_string`].
     pub fn take_octal_file_mode(&mut self, key: &'static str) -> Result<Option<u32>, String> {
         let Some(digits) = self.take_string(key)?.filter(|digits| !digits.is_empty()) else { return Ok(None) };
         match u32::from_str_radix(digits.trim_start_matches("0o"), 8) {
@@ -132,7 +132,7 @@ impl Block {
     /// Takes a duration such as `5s`.
     ///
     /// # Errors
-    /// As [`Block::take_string`].
+    /// The value has the wrong type or format, as in [`Block::take_string`].
     pub fn take_duration(&mut self, key: &'static str) -> Result<Option<Duration>, String> {
         match self.take(key) {
             None => Ok(None),
@@ -148,7 +148,7 @@ impl Block {
     /// Takes a list of strings. A single string counts as a one-element list.
     ///
     /// # Errors
-    /// As [`Block::take_string`].
+    /// The value has the wrong type or format, as in [`Block::take_string`].
     pub fn take_strings(&mut self, key: &'static str) -> Result<Option<Vec<String>>, String> {
         match self.take(key) {
             None => Ok(None),
@@ -167,7 +167,7 @@ impl Block {
     /// Takes a nested block. Repeated blocks are merged, and later values win.
     ///
     /// # Errors
-    /// As [`Block::take_string`].
+    /// The value has the wrong type or format, as in [`Block::take_string`].
     pub fn take_block(&mut self, key: &'static str) -> Result<Option<Block>, String> {
         let Some(value) = self.take(key) else { return Ok(None) };
         let mut keys = Map::new();
@@ -183,7 +183,7 @@ impl Block {
     /// Takes all blocks with this name.
     ///
     /// # Errors
-    /// As [`Block::take_string`].
+    /// The value has the wrong type or format, as in [`Block::take_string`].
     pub fn take_blocks(&mut self, key: &'static str) -> Result<Vec<Block>, String> {
         let Some(value) = self.take(key) else { return Ok(Vec::new()) };
         let blocks = block_occurrences(&value).iter().map(|part| match part {
@@ -196,7 +196,7 @@ impl Block {
     /// Takes all blocks of the form `name "label" { }`, with their labels.
     ///
     /// # Errors
-    /// As [`Block::take_string`], or a block has no label.
+    /// A block has no label, or the value has the wrong type or format, as in [`Block::take_string`].
     pub fn take_labeled_blocks(&mut self, key: &'static str) -> Result<Vec<(String, Block)>, String> {
         let Some(value) = self.take(key) else { return Ok(Vec::new()) };
         let mut found = Vec::new();
@@ -217,7 +217,7 @@ impl Block {
     /// Takes an arbitrary object as JSON text. Returns `{}` if the key is absent.
     ///
     /// # Errors
-    /// As [`Block::take_string`].
+    /// The value has the wrong type or format, as in [`Block::take_string`].
     pub fn take_object_as_json(&mut self, key: &'static str) -> Result<String, String> {
         match self.take(key) {
             None => Ok("{}".to_owned()),

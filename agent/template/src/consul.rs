@@ -97,7 +97,8 @@ pub fn parse_consul_block(mut block: Block) -> Result<ConsulSettings, String> {
         None => None,
     };
     let retry = parse_retry_block(&mut block)?;
-    // Ignored: these settings tune large connection pools, and our connections are few and short-lived.
+    // Ignore the `transport` block. Its settings tune large connection pools, but this client uses only a few
+    // short-lived connections.
     drop(block.take_block("transport")?);
     let mut consul = ConsulSettings { auth, retry, ..ConsulSettings::default() };
     if let Some(mut ssl) = block.take_block("ssl")? {

@@ -1,4 +1,5 @@
-//! Decides when a failure to read a dependency becomes an error of the templates that use the dependency.
+//! Decides when repeated failures to read a dependency become an error. The error is reported on each template that
+//! uses the dependency.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,10 +15,10 @@ use super::watcher::{DependencyError, Update};
 /// Returns how long reads of a dependency may fail before the failure is reported as an error.
 fn grace_period(fault: DataFault) -> Duration {
     match fault {
-        // A file is not read again until it changes.
+        // Report the failure at once, because a file is not read again until it changes.
         DataFault::File => Duration::ZERO,
         DataFault::Denied | DataFault::Vault => Duration::from_secs(3),
-        // Longer than an election or the restart of a server.
+        // Wait long enough that a leader election or a server restart is not reported as an error.
         DataFault::Unavailable => Duration::from_secs(60),
     }
 }

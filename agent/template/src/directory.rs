@@ -26,7 +26,7 @@ pub fn files_below(path: &Path, follows_links: bool) -> (Vec<PathBuf>, Vec<Strin
         };
         for path in entries.flatten().map(|entry| entry.path()) {
             seen += 1;
-            // Symlinks can form a cycle.
+            // Limit the number of entries, because symlinks can form a cycle.
             if seen > ENTRIES_MAX {
                 wrong.push(format!("{}: the directory has more than {ENTRIES_MAX} files", folder.display()));
                 return (found, wrong);

@@ -57,7 +57,7 @@ pub struct StagedFile {
 /// Writes `text` to a temporary file next to the target. Returns `None` if the target is already up to date.
 ///
 /// # Errors
-/// As [`write`].
+/// A file operation failed; see [`write`].
 pub fn stage(target: &Target, text: &[u8]) -> Result<Option<StagedFile>, String> {
     let shown = target.path.display();
     let named = |reason: String| format!("{shown}: {reason}");
@@ -131,7 +131,7 @@ impl StagedFile {
     /// Moves the staged file into place.
     ///
     /// # Errors
-    /// As [`write`].
+    /// A file operation failed; see [`write`].
     pub fn install(self) -> Result<(), String> {
         let said = |error: io::Error| format!("{}: {}", self.target.path.display(), io_error(&error));
         if self.target.backup && self.replaces {
@@ -144,8 +144,8 @@ impl StagedFile {
             }
             done => done.map_err(said)?,
         }
-        // Sync the directory to make the rename durable. Some file systems can't sync a directory, and persist the
-        // rename anyway.
+        // Sync the directory to make the rename durable. Ignore errors: some file systems can't sync a directory, but
+        // they still persist the rename.
         let _ = File::open(parent_directory(&self.path)).and_then(|folder| folder.sync_all());
         Ok(())
     }
@@ -154,7 +154,7 @@ impl StagedFile {
 impl Drop for StagedFile {
     fn drop(&mut self) {
         if !self.beside.as_os_str().is_empty() {
-            // The temporary file no longer exists if it has been installed.
+            // Ignore the error: if the temporary file has been installed, its temporary path does not exist anymore.
             let _ = fs::remove_file(&self.beside);
         }
     }
@@ -190,7 +190,7 @@ fn back_up(path: &Path) -> io::Result<()> {
 /// including through symlinks.
 ///
 /// # Errors
-/// As [`write`].
+/// The path is rejected, or a file operation failed as described for [`write`].
 pub fn prepare_extra_file(file: &FileToWrite, sandbox: &str) -> Result<(Target, Vec<u8>), String> {
     let path = Path::new(&file.path);
     if fs::symlink_metadata(path).is_ok_and(|found| found.is_symlink()) {
@@ -227,8 +227,8 @@ pub fn resolve_in_sandbox(path: &str, sandbox: &str) -> Result<PathBuf, String> 
         return Ok(path.to_owned());
     }
     let folder = fs::canonicalize(sandbox).map_err(|error| format!("sandbox_path {sandbox}: {}", io_error(&error)))?;
-    // Missing components can't be symlinks, so resolve the nearest existing ancestor and reject any `..` after that
-    // ancestor.
+    // Resolve only the nearest existing ancestor of `path`. The remaining components do not exist, so they can't be
+    // symlinks. Reject the path if one of the remaining components is `..`.
     let mut existing = path.to_owned();
     let mut missing = Vec::new();
     let mut climbs = false;
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn writing_to_a_symlink_replaces_its_target() {
+    fn writing_to_a_symlink_updates_the_target_file_and_keeps_the_link() {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let (real, link) = (folder.path().join("real"), folder.path().join("link"));
         fs::write(&real, "1").expect("a new file");

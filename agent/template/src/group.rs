@@ -46,7 +46,7 @@ struct GroupState {
     /// The indexes of the group's templates in the configuration.
     places: Vec<usize>,
     latest: Arc<Mutex<LatestOutputs>>,
-    /// Whether a reload is needed even if no file changes, because the previous run was interrupted.
+    /// Whether an earlier run was interrupted, so that the group must be reloaded even if no file changes.
     owes_reload: bool,
     is_busy: bool,
 }
@@ -57,7 +57,7 @@ pub struct ReplacementResult {
     pub name: String,
     /// The indexes of the group's templates.
     pub places: Vec<usize>,
-    /// Whether any file changed, or the error that left all files unchanged.
+    /// `Ok` holds whether any file changed. `Err` holds the error, and means that all files are unchanged.
     pub outcome: Result<bool, String>,
 }
 
@@ -145,7 +145,7 @@ impl Groups {
 
     /// Waits for a replacement to succeed or fail. The caller must then call [`Groups::start_replacement_if_ready`].
     pub async fn next(&mut self) -> ReplacementResult {
-        // If a task panicked, the panic has already been reported.
+        // Do not report a task that panicked, because the panic has already been reported.
         let Some(Ok((name, outcome))) = self.tasks.join_next().await else { return pending().await };
         let mut places = Vec::new();
         if let Some(running) = self.groups.get_mut(&name) {
@@ -163,7 +163,8 @@ impl Groups {
     }
 }
 
-/// Returns a group's name for use in messages. A `for_each` template may form its own group.
+/// Returns a group's name for use in messages. A `for_each` template may form its own group, whose name starts with
+/// `for_each` and is returned unchanged.
 pub fn group_display_name(name: &str) -> String {
     if name.starts_with("for_each ") { name.to_owned() } else { format!("group {name}") }
 }
@@ -232,11 +233,11 @@ impl ReplacementTask {
                 replacing.await
             }
         };
-        // If the release fails, the lock's session expires on its own.
+        // Only warn if the release fails, because the lock's session will expire anyway.
         if let Err(reason) = keys.release().await {
             self.warn(&format!("could not release the reload lock: {reason}"));
         }
-        // The lock's key is not needed while the lock is free.
+        // Clean up the lock's key, which is not needed while the lock is free.
         let _ = keys.clean_up().await;
         replaced
     }
@@ -253,7 +254,7 @@ impl ReplacementTask {
         match taken {
             Ok(()) => Ok(keys),
             Err(reason) => {
-                // If abandoning the lock fails, its session expires on its own.
+                // Ignore a failure to abandon the lock, because the lock's session will expire anyway.
                 let _ = keys.abandon().await;
                 Err(reason)
             }

@@ -41,7 +41,8 @@ pub struct SystemHost {
 
 impl Host for SystemHost {
     fn memory_bytes_max(&self) -> Option<usize> {
-        // A template function call briefly needs several times as much memory as its arguments occupy.
+        // Allow only 1/8 of the limit, because a template function call briefly needs several times as much memory as
+        // its arguments occupy.
         self.memory_limit.and_then(|bytes| usize::try_from(bytes / 8).ok())
     }
 
@@ -101,14 +102,14 @@ impl Host for SystemHost {
         let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
         // Drain both pipes while the plugin runs, or the plugin could block on a full pipe.
         let readers = Builder::new().spawn(move || read_plugin_pipe(stderr)).and_then(|errors| {
-            // The receiver is gone if the plugin timed out.
+            // Ignore a failed send: the receiver has been dropped if the plugin timed out.
             Builder::new().spawn(move || drop(done.send(read_plugin_pipe(stdout)))).map(|_| errors)
         });
         let printed = ended.recv_timeout(PLUGIN_TIMEOUT);
         if printed.is_err()
             && let Some(group) = group
         {
-            // The process may have just exited.
+            // Ignore the error, because the process may have just exited.
             let _ = kill_process_group(group, Signal::KILL);
         }
         let status = child.wait().map_err(|error| failed(&io_error(&error)))?;
@@ -149,7 +150,7 @@ impl Host for SystemHost {
 
     fn print(&self, text: &[u8]) {
         let mut out = std::io::stdout().lock();
-        // Standard output may be closed.
+        // Ignore errors, because standard output may be closed.
         let _ = out.write_all(text).and_then(|()| out.flush());
     }
 }

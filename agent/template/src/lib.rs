@@ -5,14 +5,16 @@
 //!
 //! # From a change to a file
 //!
-//! 1. `watcher` has one task per dependency, such as a key or a service, which reports each new value.
+//! 1. `watcher` has one task per dependency, such as a key or a service. Each task reports the new values of its
+//!    dependency.
 //! 2. `runner` renders only the templates that read the changed dependency. A dependency that is read for the first
 //!    time is watched from then on, and the template renders again until all its data is known.
 //! 3. `output` replaces each changed file atomically, and then runs the commands.
 //! 4. The files of a `group` are staged and checked first. `switch` replaces them together under a journal, and rolls
 //!    them back if the reload or its health check fails, or after a crash.
-//! 5. For the templates of a fleet's hub, `ledger` records each write and command beforehand, so that a removed template
-//!    can be taken back, and `repairs` restores files that were changed locally.
+//! 5. For templates that come from a fleet's hub, `ledger` records each write and command beforehand, so that the files
+//!    of a removed template can be reverted. `repairs` restores the files of those templates if they were changed
+//!    locally.
 //!
 //! # Design
 //!

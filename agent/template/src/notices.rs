@@ -1,4 +1,5 @@
-//! Logs failing queries and the data that a child process is waiting for, without flooding the log.
+//! Logs query failures without flooding the log. Also logs which data is missing while a child process is waiting to
+//! start.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -37,12 +38,13 @@ impl SessionLogState {
         }
     }
 
-    /// Logs a failed query, which is retried after `wait`. The failure is a warning, but further failures with the same
-    /// cause are debug messages until `wait` has elapsed.
+    /// Logs a failed query, which is retried after `wait`. The first failure is logged as a warning. Further failures
+    /// with the same cause are logged at debug level until `wait` has elapsed.
     pub fn log_failed_query(&mut self, dependency: &Dependency, reason: &str, wait: Duration) {
         let now = Instant::now();
         self.rounds.retain(|_, end| *end > now);
-        // The start of a query's error may contain its URL, which differs for each key.
+        // Use only the last part of a query's error as the cause. The earlier parts may contain the URL, which differs
+        // for each key.
         let cause = match dependency {
             Dependency::File { .. } | Dependency::Vault(_) => reason,
             _ => reason.rsplit(": ").next().unwrap_or(reason),

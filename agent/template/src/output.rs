@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_core::fleet::report::FILE_RESTORED;
+use agent_core::fleet::report::FILE_RESTORED_NOTICE;
 use agent_runtime::env::{Clock, SystemClock};
 use agent_runtime::task::SpawnBoxed;
 use agent_runtime::telemetry::Level;
@@ -18,13 +18,13 @@ use super::repairs::Repairs;
 use super::retries::{Retries, is_temporary_write_error};
 use super::runner::Runner;
 use super::staging::{RenderedOutput, describe_template};
-use super::writing::{WriteError, Written, write_template};
+use super::writing::{WriteError, WriteOutcome, write_template};
 
 /// The maximum number of concurrent file writes. Each write blocks on the disk.
 const CONCURRENT_WRITES_MAX: usize = 16;
 
-/// How long a hub's templates wait for each other before their first write. A command then finds all files of a revision
-/// in place, and a command that several templates share runs once.
+/// The maximum time for which the first write waits until all of a hub's templates have rendered. If they render
+/// in time, all files of a revision are in place before any command runs, and a shared command runs only once.
 const FIRST_WRITE_DELAY_MAX: Duration = Duration::from_secs(3);
 
 /// Rendered output, by the template's position.
@@ -41,7 +41,8 @@ pub struct Output<'a> {
     rewrites: Retries,
     /// The rendered output whose write must be retried, for templates outside groups.
     unwritten: Outputs,
-    /// The output that waits for the other templates' first output, and the end of that wait.
+    /// The deadline for the first write, and the output that is held back until the other templates have rendered too.
+    /// `None` if no output is being held back.
     first_outputs: Option<(Instant, Outputs)>,
     repairs: Repairs,
 }
@@ -54,8 +55,8 @@ impl<'a> Output<'a> {
     pub async fn new(runner: &'a Runner) -> Result<Output<'a>, String> {
         let done = vec![false; runner.settings.templates.len()];
         let mut retries = Retries::default();
-        // A command that failed under the previous runner must still be retried. If the template has a ledger, the
-        // ledger already causes that retry.
+        // Schedule a retry for each command that failed under the previous runner. Skip templates with a ledger,
+        // because the ledger already retries their commands.
         if let Some(states) = &runner.states {
             for (place, (state, template)) in states.all().iter().zip(&runner.settings.templates).enumerate() {
                 retries.record(place, state.command_error.is_empty() || template.ledger.is_some());
@@ -95,7 +96,7 @@ impl<'a> Output<'a> {
                 false => self.groups.record_output(self.runner, &template.group, place, product),
             }
         }
-        let single = self.gather_first_outputs(single);
+        let single = self.hold_back_first_outputs(single);
         self.write(single).await
     }
 
@@ -169,9 +170,9 @@ impl<'a> Output<'a> {
         }
     }
 
-    /// Holds back the first output of a hub's templates until all of them have rendered or failed, or for
+    /// Holds back the first output of a hub's templates until every template has rendered or failed, but no longer than
     /// [`FIRST_WRITE_DELAY_MAX`]. Returns the output to write now.
-    fn gather_first_outputs(&mut self, made: Outputs) -> Outputs {
+    fn hold_back_first_outputs(&mut self, made: Outputs) -> Outputs {
         let Some((deadline, mut gathered)) = self.first_outputs.take() else { return made };
         gathered.extend(made);
         let is_complete = self.runner.states.as_ref().is_none_or(|states| {
@@ -215,7 +216,7 @@ impl<'a> Output<'a> {
         Ok(!changed.is_empty())
     }
 
-    fn record_write(&mut self, place: usize, product: Arc<RenderedOutput>, written: &Written) {
+    fn record_write(&mut self, place: usize, product: Arc<RenderedOutput>, written: &WriteOutcome) {
         self.rewrites.record(place, true);
         self.unwritten.remove(&place);
         self.done[place] = true;
@@ -223,8 +224,8 @@ impl<'a> Output<'a> {
         if let Some(ledger) = &template.ledger {
             self.repairs.watch(place, product, written.was_edited);
             if written.was_edited {
-                (self.runner.report)(Level::Warn, &format!("{}: {FILE_RESTORED}", template.destination));
-                ledger.set_problem(&template.destination, Some(FILE_RESTORED));
+                (self.runner.report)(Level::Warn, &format!("{}: {FILE_RESTORED_NOTICE}", template.destination));
+                ledger.set_problem(&template.destination, Some(FILE_RESTORED_NOTICE));
             }
         }
         if !written.needs_command {
@@ -247,8 +248,8 @@ impl<'a> Output<'a> {
         self.record_template_error(place, format!("error rendering {template}: {}", error.reason))
     }
 
-    /// Restores the files of a hub's templates that were changed locally, and runs their commands. The error of a later
-    /// render or check stays visible.
+    /// Restores the files of a hub's templates if they were changed locally, and runs those templates' commands. A
+    /// repair does not clear the error of a later render or check.
     async fn repair(&mut self) -> Result<(), String> {
         let (runner, mut restored) = (self.runner, Vec::new());
         let due = self.repairs.scan(&runner.settings, |place| self.unwritten.contains_key(&place)).await;
@@ -259,7 +260,7 @@ impl<'a> Output<'a> {
             let template = &runner.settings.templates[place];
             match write_template(template.clone(), Arc::clone(&product)).await {
                 Ok(written) => {
-                    (runner.report)(Level::Warn, &format!("{}: {FILE_RESTORED}", template.destination));
+                    (runner.report)(Level::Warn, &format!("{}: {FILE_RESTORED_NOTICE}", template.destination));
                     self.record_file_changed(place);
                     restored.extend(written.needs_command.then_some(place));
                 }
@@ -290,7 +291,7 @@ impl<'a> Output<'a> {
     /// whether a retry changed a file.
     ///
     /// # Errors
-    /// As [`Output::write_and_run_commands`].
+    /// A template with `error_fatal` failed, as in [`Output::write_and_run_commands`].
     pub async fn retry(&mut self) -> Result<bool, String> {
         let (mut single, runner) = (BTreeMap::new(), self.runner);
         let is_frozen = runner.states.as_ref().is_some_and(|states| states.is_frozen());
@@ -322,7 +323,7 @@ impl<'a> Output<'a> {
         for place in places {
             let template = &runner.settings.templates[*place];
             if template.ledger.as_ref().is_some_and(|ledger| ledger.is_frozen()) {
-                // The ledger runs the command after the next start.
+                // Schedule no retry, because the ledger runs the command after the agent's next start.
                 self.retries.record(*place, true);
                 continue;
             }
@@ -366,7 +367,7 @@ impl<'a> Output<'a> {
     /// Handles the result of a group's replacement and runs its commands. Returns whether any file changed.
     ///
     /// # Errors
-    /// As [`Output::write_and_run_commands`].
+    /// A template with `error_fatal` failed, as in [`Output::write_and_run_commands`].
     pub(crate) async fn finish_group_replacement(&mut self, replacement: ReplacementResult) -> Result<bool, String> {
         let ReplacementResult { name, places, outcome } = replacement;
         self.rewrites.record(places[0], !outcome.as_ref().is_err_and(|reason| is_temporary_write_error(reason)));
@@ -384,7 +385,8 @@ impl<'a> Output<'a> {
                 false
             }
         };
-        // Resume only now, because the commands read the group's files.
+        // Start the group's next replacement only after the commands have finished, because the commands read the
+        // group's files.
         self.groups.start_replacement_if_ready(self.runner, &name);
         Ok(is_changed)
     }

@@ -1,5 +1,5 @@
-//! Templates with a renderer plugin. They render at startup, when data that the plugin read changes, and when a new
-//! plugin version becomes active.
+//! Templates with a renderer plugin. Such a template renders at startup, after a change to any data that the plugin has
+//! read, and when a new plugin version becomes active.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
@@ -18,7 +18,8 @@ use tokio::time::{Instant, sleep};
 use super::data_errors::DataErrors;
 use super::watcher::{AbortOnDropTask, DataSource, QueryOptions, Update, reads_keys, watch_dependency};
 
-/// The delay between attempts to confirm the keys that a plugin has read.
+/// The delay before a failed call to `DataSource::wait_until_keys_usable` is retried. That call confirms that a
+/// template may use the KV keys that its plugin has read.
 const CONFIRM_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A template that a plugin renders.
@@ -38,7 +39,7 @@ pub struct PluginTemplate {
 /// The files that a plugin rendered, or its error.
 pub type PluginResult = Result<Vec<File>, String>;
 
-/// A report from the task of a template that a plugin renders.
+/// An event from the task that renders a plugin template.
 pub enum PluginEvent {
     /// The template waits, because its plugin is being fetched or compiled.
     Loading,
@@ -90,7 +91,7 @@ pub async fn render(
         }
         let mut swaps = plugins.version_changes(&template.plugin);
         let (made, reads) = plugins.render(&template).await;
-        let reads: BTreeSet<Arc<Dependency>> = reads.iter().map(dependency_for_read).map(Arc::new).collect();
+        let reads: BTreeSet<Arc<Dependency>> = reads.iter().map(to_template_dependency).map(Arc::new).collect();
         tasks.retain(|followed, _| reads.contains(followed));
         known.retain(|followed| reads.contains(followed));
         publish(None, &reads);
@@ -101,7 +102,7 @@ pub async fn render(
         }
         // Data may change before its watch starts, so send a result only once every dependency is watched.
         if reads.is_subset(&known) {
-            while reads.iter().any(|read| reads_keys(read)) && data.confirm_keys().await.is_err() {
+            while reads.iter().any(|read| reads_keys(read)) && data.wait_until_keys_usable().await.is_err() {
                 sleep(CONFIRM_RETRY_INTERVAL).await;
             }
             if tx.send((template.place, PluginEvent::Finished(made))).await.is_err() {
@@ -111,7 +112,7 @@ pub async fn render(
         let swapped = async {
             match &mut swaps {
                 Some(swaps) => {
-                    // The plugin is no longer declared, so its version never changes.
+                    // An error means that the plugin is no longer declared, so its version will never change.
                     if swaps.changed().await.is_err() {
                         pending().await
                     }
@@ -142,8 +143,8 @@ pub async fn render(
     }
 }
 
-/// Converts a query that a plugin made to a template dependency.
-fn dependency_for_read(read: &DataDependency) -> Dependency {
+/// Converts a plugin's query into a template dependency.
+fn to_template_dependency(read: &DataDependency) -> Dependency {
     match read.clone() {
         DataDependency::Instances { service: name, tag, passing, datacenter } => {
             let statuses = vec![if passing { "passing" } else { "any" }.to_owned()];

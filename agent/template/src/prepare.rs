@@ -24,7 +24,7 @@ pub(crate) struct PreparedTemplates {
     pub disabled: Vec<(usize, String)>,
 }
 
-/// Reads and parses the templates of a runner without plugins. Blocks.
+/// Reads and parses the templates as a runner without plugins would. This function blocks.
 ///
 /// # Errors
 /// Returns the error that would stop the runner at startup.

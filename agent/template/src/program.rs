@@ -36,12 +36,12 @@ pub fn expand_command(command: &str, src: &str, dest: &str) -> Result<String, St
     printed.map(|text| String::from_utf8_lossy(&text).into_owned()).map_err(|error| error.to_string())
 }
 
-/// Starts a command. `configure` is called before each process starts, with a flag that indicates whether the process
-/// is a shell.
+/// Starts a command. Before each attempt to start a process, `configure` is called with a flag that is true if the
+/// process is a shell.
 ///
 /// A command that is a single string is a shell command line. If the line has at most `words_max` words and no shell
-/// syntax, it is first tried without a shell: the host may have no shell, and a shell would be killed by the signals
-/// that are meant for the program.
+/// syntax, this function first tries to run the line directly. A shell is avoided because the host may have none, and
+/// because signals meant for the program would kill the shell.
 pub fn spawn(
     exec: &Exec,
     variables: &Variables,

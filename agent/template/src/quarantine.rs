@@ -1,4 +1,4 @@
-//! Keeps templates that have crashed the agent from running; see [`agent_runtime::crash_guard`].
+//! Prevents a template from running if it has crashed the agent. See [`agent_runtime::crash_guard`].
 
 use agent_core::digest::Digest;
 use agent_runtime::crash_guard::{self, CrashAttributionGuard, Quarantine};

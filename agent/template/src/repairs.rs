@@ -1,7 +1,7 @@
 //! Detects local changes to the files of a hub's templates, and decides when to restore and report them.
 //!
-//! The files' metadata is polled. Unlike inotify, that also works on network file systems and for replaced directories,
-//! and a program that writes a file constantly cannot keep the agent busy.
+//! The files' metadata is polled. Unlike inotify, polling also works on network file systems and for replaced
+//! directories. Polling also means that a program cannot keep the agent busy by constantly writing a file.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::backoff::Backoff;
-use agent_core::fleet::report::FILE_RESTORED;
+use agent_core::fleet::report::FILE_RESTORED_NOTICE;
 use agent_runtime::task::spawn_blocking;
 use tokio::time::Instant;
 
@@ -22,16 +22,17 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(5);
 /// The minimum delay between the repairs of a file that keeps changing.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(3600));
 
-/// A file that stays intact for this long is no longer contested.
-const CALM_PERIOD: Duration = Duration::from_secs(600);
+/// The repair history of a file is reset once the file has stayed intact for this long.
+const HISTORY_RESET_DELAY: Duration = Duration::from_secs(600);
 
-/// How long an occasional repair is reported, as a notice.
-const NOTICE_PERIOD: Duration = Duration::from_secs(45);
+/// How long the notice about an occasional repair is shown.
+const REPAIR_NOTICE_DURATION: Duration = Duration::from_secs(45);
 
-/// The number of repairs without a calm period that are still occasional.
+/// The maximum number of repairs that count as occasional. Beyond this number, the file is reported as being changed
+/// repeatedly. The count is reset after `HISTORY_RESET_DELAY`.
 const OCCASIONAL_REPAIRS_MAX: u32 = 2;
 
-const CHANGED_AGAIN: &str = "the file keeps being changed on this node, and is restored at growing intervals: stop the \
+const REPEATED_CHANGE_MESSAGE: &str = "the file keeps being changed on this node, and is restored at growing intervals: stop the \
     program that changes it, or remove the template";
 
 /// The recent repairs of one template.
@@ -46,23 +47,23 @@ impl History {
         (self.repairs, self.last_repair) = (self.repairs.saturating_add(1), Some(now));
     }
 
-    fn is_repair_within(&self, period: Duration, now: Instant) -> bool {
+    fn was_repaired_within(&self, period: Duration, now: Instant) -> bool {
         self.last_repair.is_some_and(|last| now < last + period)
     }
 
     /// Records the result of a scan. Returns whether to repair the files now, and the problem to report.
     fn observe(&mut self, is_intact: bool, now: Instant) -> (bool, Option<&'static str>) {
-        if is_intact && !self.is_repair_within(CALM_PERIOD, now) {
+        if is_intact && !self.was_repaired_within(HISTORY_RESET_DELAY, now) {
             *self = History::default();
         }
         let delay = BACKOFF.delay_after_doublings(self.repairs.saturating_sub(1));
-        let is_due = !is_intact && !self.is_repair_within(delay, now);
+        let is_due = !is_intact && !self.was_repaired_within(delay, now);
         if is_due {
             self.record_repair(now);
         }
         let problem = match self.repairs > OCCASIONAL_REPAIRS_MAX {
-            true => Some(CHANGED_AGAIN),
-            false => self.is_repair_within(NOTICE_PERIOD, now).then_some(FILE_RESTORED),
+            true => Some(REPEATED_CHANGE_MESSAGE),
+            false => self.was_repaired_within(REPAIR_NOTICE_DURATION, now).then_some(FILE_RESTORED_NOTICE),
         };
         (is_due, problem)
     }
@@ -82,7 +83,7 @@ struct WatchedFiles {
 }
 
 impl WatchedFiles {
-    /// Reads the files only if their metadata has changed. Blocks.
+    /// Reads the files only if their metadata has changed. This function blocks.
     fn scan(&mut self, template: &TemplateSettings) {
         let fingerprint = |file: PlannedFile<'_>| {
             let found = fs::metadata(file.path).ok()?;
@@ -111,7 +112,7 @@ pub(crate) struct Repairs {
 }
 
 impl Repairs {
-    /// Watches the files that a template has just written. `was_edited` says that the write replaced a local edit.
+    /// Watches the files that a template has just written. `was_edited` is true if the write replaced a local edit.
     pub fn watch(&mut self, place: usize, product: Arc<RenderedOutput>, was_edited: bool) {
         let now = Instant::now();
         let mut history = self.watched.get(&place).map(|watched| watched.history).unwrap_or_default();
@@ -142,7 +143,7 @@ impl Repairs {
             watched.iter_mut().for_each(|(place, files)| files.scan(&scanned.templates[*place]));
             watched
         });
-        // A panicking task reports its own panic.
+        // Ignore the join error: if the task panicked, the panic has already been reported.
         self.watched = scan.await.unwrap_or_default();
         let now = Instant::now();
         self.next_scan = Some(now + SCAN_INTERVAL);
@@ -161,16 +162,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_edited_file_is_restored_immediately_and_the_notice_expires_later() {
+    fn an_edited_file_is_restored_immediately_and_reported_for_a_limited_time() {
         let (mut history, start) = (History::default(), Instant::now());
         assert_eq!(history.observe(true, start), (false, None));
-        assert_eq!(history.observe(false, start), (true, Some(FILE_RESTORED)));
-        assert_eq!(history.observe(true, start + NOTICE_PERIOD / 2), (false, Some(FILE_RESTORED)));
-        assert_eq!(history.observe(true, start + NOTICE_PERIOD), (false, None));
+        assert_eq!(history.observe(false, start), (true, Some(FILE_RESTORED_NOTICE)));
+        assert_eq!(history.observe(true, start + REPAIR_NOTICE_DURATION / 2), (false, Some(FILE_RESTORED_NOTICE)));
+        assert_eq!(history.observe(true, start + REPAIR_NOTICE_DURATION), (false, None));
     }
 
     #[test]
-    fn repairs_back_off_while_a_file_keeps_being_changed() {
+    fn the_delay_between_repairs_grows_if_a_file_is_modified_repeatedly() {
         let (mut history, mut now, mut repairs) = (History::default(), Instant::now(), 0);
         for _ in 0..86_400 / SCAN_INTERVAL.as_secs() {
             now += SCAN_INTERVAL;
@@ -180,8 +181,8 @@ mod tests {
         }
         assert!((24..40).contains(&repairs), "{repairs}");
         now += BACKOFF.maximum();
-        assert_eq!(history.observe(false, now), (true, Some(CHANGED_AGAIN)));
-        assert_eq!(history.observe(true, now + CALM_PERIOD / 2), (false, Some(CHANGED_AGAIN)));
-        assert_eq!(history.observe(true, now + CALM_PERIOD), (false, None));
+        assert_eq!(history.observe(false, now), (true, Some(REPEATED_CHANGE_MESSAGE)));
+        assert_eq!(history.observe(true, now + HISTORY_RESET_DELAY / 2), (false, Some(REPEATED_CHANGE_MESSAGE)));
+        assert_eq!(history.observe(true, now + HISTORY_RESET_DELAY), (false, None));
     }
 }

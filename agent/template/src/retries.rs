@@ -11,8 +11,8 @@ use super::consul::Retry;
 
 const BACKOFF: Retry = Retry { attempts: 0, backoff: Duration::from_secs(2), max_backoff: Duration::from_secs(300) };
 
-/// Returns whether the error message of a failed write names a temporary cause, such as a full disk. A rejected check
-/// or a reload that was rolled back must not be retried.
+/// Returns whether the error message of a failed write names a temporary cause, such as a full disk. Other failures,
+/// such as a failed check command or a reload that was rolled back, must not be retried.
 pub fn is_temporary_write_error(reason: &str) -> bool {
     let causes = [Errno::NOSPC, Errno::DQUOT, Errno::ROFS, Errno::IO, Errno::MFILE, Errno::NFILE];
     let reason = reason.to_lowercase();

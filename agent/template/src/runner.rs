@@ -77,7 +77,7 @@ pub struct Runner {
     pub is_dry: bool,
     /// The source of catalog and KV data.
     pub data: Arc<dyn DataSource>,
-    /// The host that template functions access.
+    /// The interface through which template functions access the host.
     pub host: SystemHost,
     /// Additional environment variables for commands.
     pub variables: Variables,
@@ -136,8 +136,8 @@ impl Runner {
         if !program.stop_process_group(controls).await.stop {
             return ended;
         }
-        // A stop request arrived while the process was stopping. Return `Stopped`, or the caller could start another
-        // session without ever seeing that request.
+        // A stop request arrived while the supervised process was stopping. Return `Stopped`, because the caller could
+        // otherwise start another session without ever seeing that request.
         if let Exit::Failed(reason) = &ended {
             (self.report)(Level::Error, reason);
         }
@@ -212,7 +212,8 @@ impl Runner {
             is_changed |= output.retry().await?;
             None
             }
-                           // In once mode, only the child process matters after it has started.
+                           // In once mode, ignore data updates after the child process has started, because only that
+                           // process still matters.
                            first = updates.recv(), if !(settings.once && program.is_some()) => first,
                            Some((place, made)) = made.recv() => {
                                let mut products = Vec::new();
@@ -288,7 +289,8 @@ impl Runner {
             let (data, options) = (Arc::clone(&self.data), Arc::clone(&followed.options));
             let task = match followed.vault.as_ref().filter(|_| matches!(*new, Dependency::Vault(_))) {
                 Some((vault, _)) => {
-                    // In once mode, no later render would replace a certificate that is due.
+                    // In once mode, do not reuse a certificate that is due for renewal, because no later render would
+                    // replace it.
                     let (files, accepts_due) = (step.certificate_files.remove(&*new), !self.settings.once);
                     let reuse = files.map(|files| CertificateReuse { files, accepts_due });
                     spawn(Arc::clone(vault).watch_secret(Arc::clone(&new), reuse, followed.tx.clone()))

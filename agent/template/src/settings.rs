@@ -33,7 +33,7 @@ pub struct Settings {
     pub vault: Option<VaultSettings>,
     /// The templates.
     pub templates: Vec<TemplateSettings>,
-    /// Groups of templates whose files are replaced together, by name.
+    /// The template groups, keyed by name. The files of a group are replaced together.
     pub groups: BTreeMap<String, Group>,
     /// The supervised process.
     pub exec: Option<Exec>,
@@ -66,7 +66,7 @@ pub struct Group {
     pub timeout: Duration,
     /// The ID of an agent health check that must not be critical after the reload.
     pub health_check: Option<String>,
-    /// How long after the reload the health check is evaluated.
+    /// The delay between the reload and the evaluation of the health check.
     pub health_timeout: Duration,
     /// The maximum number of agents that replace this group's files at once. Unlimited if unset.
     pub reload_limit: Option<usize>,
@@ -111,10 +111,12 @@ pub struct TemplateSettings {
     pub options: Options,
     /// Whether the destination must also stay in the sandbox. Set for templates that come from a hub.
     pub is_confined: bool,
-    /// The record of the template's files and command runs. If set, the commands also run for an unchanged file, until
-    /// they have succeeded, and local changes to the files are repaired. Set for templates that come from a hub.
+    /// The record of the template's files and of each run of its command. If a template has a ledger, its command is
+    /// retried until it succeeds, even if the file is unchanged, and local changes to its files are repaired. Set for
+    /// templates that come from a hub.
     pub ledger: Option<crate::Ledger>,
-    /// The name of `exec` in the site's `fleet.commands`. Set for templates that come from a hub.
+    /// The name under which the site's `fleet.commands` lists the `exec` command. Set for templates that come from a
+    /// hub.
     pub command_name: String,
     /// The minimum and maximum time to batch changes before rendering.
     pub wait: Option<DebounceSettings>,
@@ -157,8 +159,8 @@ pub fn load(paths: &[String], flags: &Map<String, Value>) -> Result<Settings, St
     validate_and_assign_groups(decode(keys)?)
 }
 
-/// Prefixes an error message with the file name and a line number. The line is that of the key named at the start of
-/// the message.
+/// Prefixes an error message with the file name and a line number. The message starts with the name of a key, and the
+/// line number is where that key appears in `text`.
 fn with_error_location(file: &str, text: &str, reason: &str) -> String {
     let path = reason.split([' ', ':']).next().unwrap_or_default();
     let key = path.rsplit('.').next().unwrap_or_default();
@@ -380,7 +382,7 @@ fn decode_template(mut block: Block, defaults: &Defaults) -> Result<TemplateSett
     let own_wait = block.holds_string("wait") || !matches!(block.clone().take_block("wait"), Ok(None));
     let check = block.take_string("check")?.filter(|command| !command.is_empty());
     let destination = text(block.take_string("destination")?);
-    // `uid` and `gid` are the older names. -1 means unchanged.
+    // `uid` and `gid` are the older names of `user` and `group`. An ID of -1 means unchanged.
     let mut owner =
         |name, id| Ok::<_, String>(text(block.take_string(name)?.or(block.take_string(id)?.filter(|id| id != "-1"))));
     let (user, owning_group) = (owner("user", "uid")?, owner("group", "gid")?);
@@ -523,7 +525,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_name_the_file_line_and_key() {
+    fn errors_include_the_file_name_and_line_number_and_key() {
         for (text, expected) in [
             (
                 "template {\n  contents = \"x\"\n  for_each = \"services\"\n  destination = \"/etc/a\"\n}",

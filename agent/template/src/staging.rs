@@ -1,4 +1,4 @@
-//! The rendered output of a template, and the staging of that output next to the files that it replaces.
+//! Holds the rendered output of a template, and stages that output next to the files that it will replace.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -17,7 +17,7 @@ use super::program::{expand_command, run_shell_line};
 use super::settings::TemplateSettings;
 use super::switch::ReplacedFile;
 
-/// The mode of additional plugin files and of `for_each` file lists.
+/// The file mode for a plugin's additional files, and for the list of files that a `for_each` template generated.
 const DEFAULT_FILE_MODE: u32 = 0o644;
 
 /// The timeout of a template's check command.
@@ -78,7 +78,7 @@ impl RenderedOutput {
     pub fn print(&self) {
         let mut out = io::stdout().lock();
         for (path, text) in &self.own {
-            // Standard output may be closed.
+            // Ignore write errors, because standard output may be closed.
             let _ = writeln!(out, "> {path}").and_then(|()| out.write_all(text)).and_then(|()| out.flush());
         }
     }
@@ -162,8 +162,8 @@ fn install_all(staged: Vec<StagedFile>) -> Result<bool, String> {
     staged.into_iter().try_for_each(StagedFile::install).map(|()| changed)
 }
 
-/// Rejects the output of a confined template if a file would leave the sandbox, be hidden or keep a setuid bit. Hidden
-/// names are reserved for staged files and group journals.
+/// Rejects the output of a confined template if any file would be outside the sandbox, would be hidden, or would keep a
+/// setuid bit. Hidden names are reserved for staged files and group journals.
 pub fn check_confinement(template: &TemplateSettings, product: &RenderedOutput) -> Result<(), String> {
     if !template.is_confined {
         return Ok(());
@@ -288,7 +288,7 @@ pub fn base_directory(destination: &str) -> Option<(&str, &str)> {
     (end > 0).then(|| destination.split_at(end + 1))
 }
 
-/// Rejects paths that escape the base directory through an element's name.
+/// Rejects the output if the name of a `for_each` element makes a path point outside the base directory.
 fn check_base_directory(template: &TemplateSettings, product: &RenderedOutput) -> Result<(), String> {
     let (folder, _) = base_directory(&template.destination).unwrap_or((".", ""));
     if template.create_dest_dirs {
@@ -308,7 +308,7 @@ fn find_obsolete_files(
     product: &RenderedOutput,
 ) -> Result<(Option<StagedFile>, Vec<PathBuf>), String> {
     let (folder, rest) = base_directory(&template.destination).unwrap_or((".", &template.destination));
-    // Other templates may write to the same directory.
+    // Name the list after the template, because other templates may write to the same directory.
     let name = sanitize_file_name(&format!("{rest} {}", template.for_each));
     let list = Path::new(folder).join(format!(".{name}.for_each"));
     let said = |reason: String| format!("{}: {reason}", list.display());
@@ -342,8 +342,8 @@ fn find_obsolete_files(
 /// The maximum number of characters that `sanitize_file_name` keeps.
 const FILE_NAME_CHARS_MAX: usize = 40;
 
-/// Sanitizes `text` for use in a file name. If sanitizing changes the text, a digest prefix is appended to keep names
-/// distinct.
+/// Sanitizes `text` for use in a file name. If sanitizing changes the text, the start of the text's digest is appended
+/// to keep names distinct.
 pub fn sanitize_file_name(text: &str) -> String {
     let plain = |letter: char| if letter.is_alphanumeric() || "._-".contains(letter) { letter } else { '-' };
     let name: String = text.chars().map(plain).take(FILE_NAME_CHARS_MAX).collect();
@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn templates_that_share_a_directory_remove_only_their_own_files() {
+    fn templates_in_a_shared_directory_do_not_remove_each_others_files() {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let folder = folder.path();
         let replace = |for_each: &str, names: &[&str]| {
@@ -404,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn the_base_directory_is_the_directory_before_the_first_template_expression() {
+    fn the_base_directory_ends_at_the_last_slash_before_the_first_template_expression() {
         assert_eq!(base_directory("/etc/sites/a-{{ . }}/x"), Some(("/etc/sites/", "a-{{ . }}/x")));
         assert_eq!(base_directory("sites/{{ . }}"), Some(("sites/", "{{ . }}")));
         assert_eq!((base_directory("/{{ . }}"), base_directory("{{ . }}/x")), (None, None));

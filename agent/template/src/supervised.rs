@@ -64,7 +64,8 @@ impl SupervisedProcess {
     /// The process could not be started.
     pub fn start(exec: &Exec, variables: &Variables, report: &LogCallback) -> Result<SupervisedProcess, String> {
         let has_arguments = matches!(&exec.command[..], [line] if line.trim().contains(' '));
-        // Only the foreground process group can read from a terminal.
+        // Avoid a new process group if standard input is a terminal, because only the foreground group can read from a
+        // terminal. A shell, or a command line with arguments, gets a new group regardless.
         let needs_group = has_arguments || !stdin().is_terminal();
         let (child, is_shell) = spawn(exec, variables, usize::MAX, |command, is_shell| {
             if is_shell || needs_group {
@@ -91,14 +92,14 @@ impl SupervisedProcess {
     /// or if the process has exited.
     pub fn signal(&self, signal: Signal) {
         match pid_of(&self.child) {
-            // The process may have exited just now.
+            // Ignore errors, because the process may have just exited.
             Some(process) if !self.signals_group => _ = kill_process(process, signal),
             _ => self.signal_group_or_process(signal),
         }
     }
 
     fn signal_group_or_process(&self, signal: Signal) {
-        // The processes may have exited just now.
+        // Ignore errors, because the processes may have just exited.
         let _ = match (self.group, pid_of(&self.child)) {
             (Some(group), _) => kill_process_group(group, signal),
             (None, Some(process)) => kill_process(process, signal),
@@ -192,7 +193,7 @@ impl SupervisedProcess {
             &format!("{what} did not exit within exec.kill_timeout ({limit:?}): sending SIGKILL"),
         );
         self.signal_group_or_process(Signal::KILL);
-        // The process itself may have moved to another group.
+        // Also kill the child process directly, because it may have moved to another group.
         let _ = self.child.kill().await;
         // Bound the wait, because a zombie stays in the group if its new parent never reaps it.
         let _ = timeout(WAIT_AFTER_KILL, async {

@@ -192,7 +192,7 @@ fn ignore_not_found(done: io::Result<()>) -> io::Result<()> {
 
 fn sync_parent_directory(path: &Path) -> io::Result<()> {
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    // Some file systems can't sync a directory, and persist renames anyway.
+    // Ignore errors, because some file systems can't sync a directory but still persist renames.
     let _ = fs::File::open(folder)?.sync_all();
     Ok(())
 }
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn a_transaction_killed_at_any_step_is_rolled_back() {
+    fn recovery_rolls_back_a_transaction_that_was_interrupted_at_any_step() {
         let steps = staged_transaction().1.install_steps().len();
         for killed in 1..=steps {
             let (folder, switch) = staged_transaction();
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rollback_killed_at_any_step_is_completed_by_recovery() {
+    fn recovery_completes_a_rollback_that_was_interrupted_at_any_step() {
         let steps = staged_transaction().1.rollback_steps().len();
         for killed in 0..=steps {
             let (folder, switch) = staged_transaction();

@@ -1,4 +1,4 @@
-//! Finds the errors in an agent's templates that can be detected without querying data, for `lictor validate`.
+//! Checks an agent's templates for `lictor validate`. Finds only the errors that can be detected without querying data.
 
 use std::cell::Cell;
 

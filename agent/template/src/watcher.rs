@@ -44,7 +44,7 @@ pub trait DataSource: Send + Sync {
     }
 
     /// Whether the notifications of [`DataSource::changes`] still cover every change.
-    fn signals_changes(&self) -> bool {
+    fn notifies_of_all_changes(&self) -> bool {
         true
     }
 
@@ -58,14 +58,14 @@ pub trait DataSource: Send + Sync {
         Box::pin(std::future::pending())
     }
 
-    /// Resolves if the templates may use the keys that have been read so far. Does not resolve if those keys may
-    /// belong to other templates, which are about to replace these.
-    fn confirm_keys(&self) -> BoxFuture<'_, Result<(), Error>> {
+    /// Resolves once the templates may use the KV keys that have been read so far. Stays pending while those keys may
+    /// be intended for newer templates that are about to replace the current ones.
+    fn wait_until_keys_usable(&self) -> BoxFuture<'_, Result<(), Error>> {
         Box::pin(std::future::ready(Ok(())))
     }
 }
 
-/// Whether a dependency's value must pass [`DataSource::confirm_keys`].
+/// Whether a dependency's value must pass [`DataSource::wait_until_keys_usable`].
 pub(crate) fn reads_keys(dependency: &Dependency) -> bool {
     matches!(dependency, Dependency::Key { .. } | Dependency::Keys { .. })
 }
@@ -173,12 +173,12 @@ pub async fn watch_dependency(
         tokio::select! {
             biased;
             () = data.token_changed() => {}
-            () = watch_with_token(Arc::clone(&data), Arc::clone(&dependency), Arc::clone(&options), &updates) => return,
+            () = watch_using_current_token(Arc::clone(&data), Arc::clone(&dependency), Arc::clone(&options), &updates) => return,
         }
     }
 }
 
-async fn watch_with_token(
+async fn watch_using_current_token(
     data: Arc<dyn DataSource>,
     dependency: Arc<Dependency>,
     options: Arc<QueryOptions>,
@@ -192,11 +192,12 @@ async fn watch_with_token(
     loop {
         // A server that cannot write to its disk stops signaling changes. Switch to a blocking query, which is
         // forwarded to the leader.
-        watcher.changes.take_if(|_| watcher.index.is_some() && !watcher.data.signals_changes());
+        watcher.changes.take_if(|_| watcher.index.is_some() && !watcher.data.notifies_of_all_changes());
         if let (Some(changes), Some(_)) = (&mut watcher.changes, watcher.index) {
             changes.await;
         }
-        // Blocking queries bypass the concurrency limit. They would hold a permit for long and starve other queries.
+        // Blocking queries bypass the concurrency limit, because they would hold a permit for a long time and starve
+        // other queries.
         let turn = match watcher.changes {
             Some(_) => turns.turns.acquire().await.ok(),
             None => None,
@@ -244,7 +245,7 @@ impl Watcher {
         };
         let dependency = Arc::clone(&self.dependency);
         let Some(wait) = wait else {
-            // The receiver may be gone.
+            // Ignore a send error, because the receiver may have been dropped.
             let _ = updates.send(Update::RetriesExhausted(dependency, reason)).await;
             return false;
         };
@@ -271,7 +272,7 @@ impl Watcher {
             _ => {
                 let value = self.fetch().await?;
                 if value.is_some() && reads_keys(&self.dependency) {
-                    self.data.confirm_keys().await?;
+                    self.data.wait_until_keys_usable().await?;
                 }
                 Ok(value)
             }

@@ -1,4 +1,4 @@
-//! Writes the files of a template that is not in a group, with its check and its entry in the ledger.
+//! Writes the files of a template that is not in a group. Also runs the template's check and updates its ledger entry.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use super::settings::TemplateSettings;
 use super::staging::{RenderedOutput, check_file, check_staged, stage_destination_files, write, write_extra_files};
 
 /// The result of a successful write.
-pub(crate) struct Written {
+pub(crate) struct WriteOutcome {
     /// Whether the template's command must run.
     pub needs_command: bool,
     /// Whether the write replaced a local edit. Only known for a hub's template.
@@ -27,27 +27,27 @@ pub(crate) struct WriteError {
 pub(crate) async fn write_template(
     mut template: TemplateSettings,
     product: Arc<RenderedOutput>,
-) -> Result<Written, WriteError> {
+) -> Result<WriteOutcome, WriteError> {
     let Some(ledger) = template.ledger.clone() else {
-        return Ok(Written { needs_command: write_files(template, product, false).await?, was_edited: false });
+        return Ok(WriteOutcome { needs_command: write_files(template, product, false).await?, was_edited: false });
     };
     let retried = |reason| WriteError { reason, must_retry: true };
     let claim = ledger.claim(template.clone(), Arc::clone(&product)).await.map_err(retried)?;
-    let written = Written { needs_command: claim.is_command_owed, was_edited: claim.was_edited };
+    let written = WriteOutcome { needs_command: claim.is_command_owed, was_edited: claim.was_edited };
     template.perms = template.perms.or(claim.mode_of_deleted_file());
     write_files(template.clone(), product, claim.is_command_owed).await?;
     ledger.complete(template, claim).await.map_err(retried)?;
     Ok(written)
 }
 
-/// Replaces a template's file once its check passes. Returns whether any file changed. If `is_owed` is set, the check
-/// also runs on an unchanged file.
+/// Replaces a template's file once the template's check passes. Returns whether any file changed. `is_owed` means that
+/// the template's command still has to run. In that case, the check runs even if the file is unchanged.
 async fn write_files(
     template: TemplateSettings,
     product: Arc<RenderedOutput>,
     is_owed: bool,
 ) -> Result<bool, WriteError> {
-    // Nobody may be at a site to trigger another attempt, so a hub's template retries whatever the cause.
+    // Retry a hub's template after any file error, because the site may have no operator to trigger another attempt.
     let is_from_hub = template.ledger.is_some();
     let failed =
         move |reason: String| WriteError { must_retry: is_from_hub || is_temporary_write_error(&reason), reason };

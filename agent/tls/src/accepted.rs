@@ -48,7 +48,7 @@ impl VerifiedNames {
     }
 
     fn set(&self, leaf: &CertificateDer<'_>, chain: &[CertificateDer<'static>]) {
-        // There is only one handshake per connection.
+        // Ignore the result: each connection has only one handshake, so the value is set only once.
         let _ = self.0.set((dns_names_and_uris(leaf), chain.to_vec()));
     }
 }
@@ -67,7 +67,7 @@ enum State {
     /// No bytes have been received yet.
     Silent(Box<dyn Stream>),
     Handshake(Box<Accept<PrefixedStream>>),
-    /// Sending the rejection message to a plaintext client. Holds the number of bytes sent.
+    /// The rejection message is being sent to a plaintext client. The `usize` is the number of bytes sent so far.
     Refusing(PrefixedStream, usize),
     Open(Box<TlsStream<PrefixedStream>>),
     /// A plaintext connection.

@@ -1,9 +1,9 @@
 //! TLS between agents on port 8300: this agent's certificate and trusted CAs, both reloadable.
 //!
-//! Open connections keep their configuration. [`AgentTls::changes`] notifies the tasks that own those connections when
-//! to reconnect.
+//! An open connection keeps the configuration with which it was opened. [`AgentTls::changes`] notifies the connection's
+//! task when it should reconnect.
 //!
-//! The `verify_*` settings apply from the first connection. They depend on no replicated state and on no gossip tag.
+//! The `verify_*` settings apply from the first connection. They do not depend on replicated state or gossip tags.
 
 mod policy;
 mod settings;
@@ -58,9 +58,9 @@ pub struct IssuedCertificate {
 /// Which servers already have a certificate from a CA. Servers obtain their certificates one at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CaCoverage {
-    /// All servers that may be contacted, so connections to servers always use TLS.
+    /// Every server that may be contacted has a certificate, so connections to servers always use TLS.
     AllServers,
-    /// The servers that were running when the CA was created.
+    /// Only the servers that were running when the CA was created are known to have a certificate.
     InitialServers,
 }
 
@@ -76,8 +76,8 @@ impl fmt::Debug for IssuedCertificate {
 #[derive(Debug, Default)]
 pub struct AgentTls {
     in_use: watch::Sender<Arc<ActiveTls>>,
-    /// The notifier that wakes subscribers in a fixed order, as the simulator needs. `watch` wakes them in random
-    /// order.
+    /// Wakes subscribers after a change. The simulator needs them to wake in a fixed order, and a `watch` channel alone
+    /// would wake them in random order.
     changed: Arc<Notify>,
     /// A lock that is held during a change, so that a reload and a renewal cannot undo each other.
     changing: Mutex<()>,
@@ -96,7 +96,7 @@ impl AgentTls {
     /// Loads the TLS files like [`AgentTls::open`], but verifies other agents' certificates against `clock`.
     ///
     /// # Errors
-    /// As [`AgentTls::open`].
+    /// Fails for the same reasons as [`AgentTls::open`].
     pub async fn open_with_clock(
         settings: AgentTlsSettings,
         issued: Option<IssuedCertificate>,
@@ -112,7 +112,8 @@ impl AgentTls {
     /// Reloads the TLS files. Only new connections are affected.
     ///
     /// # Errors
-    /// As [`AgentTls::open`], or other agents would reject the new certificate. The old configuration stays in use.
+    /// Fails for the same reasons as [`AgentTls::open`], and also if other agents would reject the new certificate. The
+    /// old configuration then stays in use.
     pub async fn load(&self, settings: &AgentTlsSettings) -> Result<(), ConfigError> {
         let _changing = self.changing.lock().await;
         self.activate_config(self.build_and_check_config(settings).await?);
@@ -122,7 +123,7 @@ impl AgentTls {
     /// Checks that [`AgentTls::load`] would succeed, without changing anything.
     ///
     /// # Errors
-    /// As [`AgentTls::load`].
+    /// Fails for the same reasons as [`AgentTls::load`].
     pub async fn check(&self, settings: &AgentTlsSettings) -> Result<(), ConfigError> {
         self.build_and_check_config(settings).await.map(drop)
     }
@@ -270,7 +271,7 @@ impl AgentTls {
     /// certificate would fail the handshake.
     ///
     /// # Errors
-    /// As [`AgentTls::connect`].
+    /// Fails for the same reasons as [`AgentTls::connect`].
     pub async fn connect_anonymously(
         &self,
         network: &dyn Network,

@@ -137,7 +137,8 @@ mod tests {
 
     #[test]
     fn validity_is_parsed_from_utc_time_and_generalized_time() {
-        // Years from 2050 on have four digits.
+        // X.509 encodes years before 2050 as UTCTime (2-digit year), and later years as GeneralizedTime (4-digit year).
+        // Test both encodings.
         for last_year in [2026, 2049, 2050, 9999] {
             let mut wanted = CertificateParams::new(vec!["a.test".to_owned()]).unwrap();
             (wanted.not_before, wanted.not_after) = (date_time_ymd(2025, 3, 1), date_time_ymd(last_year, 12, 31));

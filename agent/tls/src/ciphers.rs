@@ -7,7 +7,7 @@ use rustls::{CipherSuite, ServerConfig};
 
 /// Returns ring's crypto provider, with the fastest cipher suites first.
 pub(super) fn provider() -> CryptoProvider {
-    provider_for(has_aes_instructions())
+    provider_for_cpu(has_aes_instructions())
 }
 
 /// Makes the server ignore the client's cipher suite order if this CPU has no AES instructions.
@@ -16,7 +16,7 @@ pub(super) fn apply_cipher_suite_preference(mut config: ServerConfig) -> ServerC
     config
 }
 
-fn provider_for(has_aes_instructions: bool) -> CryptoProvider {
+fn provider_for_cpu(has_aes_instructions: bool) -> CryptoProvider {
     let mut provider = ring::default_provider();
     if !has_aes_instructions {
         provider.cipher_suites.sort_by_key(|suite| !is_chacha(suite.suite()));
@@ -43,7 +43,7 @@ mod tests {
 
     #[test]
     fn chacha_is_the_preferred_cipher_only_if_the_cpu_lacks_aes_instructions() {
-        let [slow, fast] = [false, true].map(|has_aes| provider_for(has_aes).cipher_suites);
+        let [slow, fast] = [false, true].map(|has_aes| provider_for_cpu(has_aes).cipher_suites);
         assert_eq!(slow[0].suite(), CipherSuite::TLS13_CHACHA20_POLY1305_SHA256);
         assert!(!is_chacha(fast[0].suite()) && slow.len() == fast.len());
     }

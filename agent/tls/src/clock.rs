@@ -1,4 +1,4 @@
-//! The clock against which the validity of other agents' certificates is checked.
+//! The clock that is used to check the validity period of other agents' certificates.
 
 use std::fmt;
 use std::sync::Arc;

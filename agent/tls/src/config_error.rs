@@ -1,4 +1,4 @@
-//! The error of building a TLS configuration from settings, certificates and keys.
+//! Errors that occur while building a TLS configuration from settings, certificates and keys.
 
 use tokio::task::JoinError;
 
@@ -17,7 +17,7 @@ pub enum ConfigError {
     /// The trusted CAs could not be loaded.
     #[error(transparent)]
     Roots(#[from] RootsError),
-    /// The certificate cannot be presented with its key.
+    /// The certificate and its private key cannot be used together.
     #[error(transparent)]
     Key(#[from] KeyError),
     /// A required setting is missing.
@@ -29,7 +29,7 @@ pub enum ConfigError {
     /// The certificate loads, but its recipients would reject it.
     #[error("{0}")]
     Defect(Defect),
-    /// The client certificate of a [`crate::TlsConnector`] cannot be presented with its key.
+    /// The client certificate of a [`crate::TlsConnector`] and its private key cannot be used together.
     #[error("could not use the client certificate: {0}")]
     ClientCertificate(rustls::Error),
     /// The CA file does not contain the issuer of this agent's certificate.

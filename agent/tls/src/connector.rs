@@ -83,7 +83,8 @@ impl TlsConnector {
         TlsConnector { identity: Some(identity), ..self }
     }
 
-    /// Performs the TLS handshake over `stream` with the server dialed as `host`, offering the `alpn` protocols.
+    /// Performs the TLS handshake over `stream`, and offers the `alpn` protocols. `host` is the name or address that
+    /// was dialed.
     ///
     /// # Errors
     /// The handshake failed. The error message matches Go's, unless the cause is a limitation specific to lictor.
@@ -96,7 +97,7 @@ impl TlsConnector {
     ) -> Result<Session, ConnectError> {
         let mut config = self.config(options).await?;
         config.alpn_protocols = alpn.iter().map(|protocol| protocol.to_vec()).collect();
-        // The configuration is used for only one session.
+        // Disable resumption, because the configuration is used for only one session.
         config.resumption = Resumption::disabled();
         let host = if self.server_name.is_empty() { host } else { &self.server_name };
         Ok(handshake(Arc::new(config), stream, host, options).await?)
@@ -105,7 +106,7 @@ impl TlsConnector {
     /// Builds a client configuration that verifies servers.
     ///
     /// # Errors
-    /// As [`TlsConnector::config`].
+    /// Fails for the same reasons as [`TlsConnector::config`].
     pub async fn client_config(&self) -> Result<Arc<ClientConfig>, ConfigError> {
         self.config(&TlsOptions::default()).await.map(Arc::new)
     }
@@ -138,11 +139,11 @@ impl TlsConnector {
     }
 }
 
-/// Performs the TLS handshake over `stream` with the server dialed as `host`. The server is verified against the name
-/// in `options`, or against `host` if there is none.
+/// Performs the TLS handshake over `stream`. `host` is the name or address that was dialed. The server is verified
+/// against the name in `options`, or against `host` if `options` has no name.
 ///
 /// # Errors
-/// As [`TlsConnector::connect`].
+/// Fails for the same reasons as [`TlsConnector::connect`].
 pub async fn handshake<S: Stream>(
     config: Arc<ClientConfig>,
     stream: S,

@@ -1,4 +1,5 @@
-//! Finds out why other agents would reject this agent's certificate, for `validate`, `reload` and the log.
+//! Determines why other agents would reject this agent's certificate. The result is reported by `validate` and
+//! `reload`, and in the log.
 
 use std::fmt;
 use std::sync::Arc;
@@ -54,7 +55,7 @@ impl Defect {
     }
 
     /// Verifies the certificate as another agent with the same settings would.
-    pub(super) fn verify_as_other_agent(
+    pub(super) fn find_by_verifying_as_peer(
         own: &OwnCertificate,
         roots: &Arc<TrustedRoots>,
         settings: &AgentTlsSettings,

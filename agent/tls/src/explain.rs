@@ -72,7 +72,8 @@ fn describe_certificate_error(error: &CertificateError, server_name: &str) -> St
         NotValidYetContext, Other, UnknownIssuer,
     };
     match error {
-        // `BadSignature` means a CA with the same name but another key, as after rerunning `tls ca create`.
+        // `BadSignature` means that a trusted CA has the issuer's name but a different key, as happens after rerunning
+        // `tls ca create`.
         UnknownIssuer | BadSignature => "x509: certificate signed by unknown authority".to_owned(),
         Expired | NotValidYet => EXPIRED_CERTIFICATE_MESSAGE.to_owned(),
         // Include the current time, because a wrong clock is the usual cause on small hosts.
@@ -93,7 +94,8 @@ fn describe_certificate_error(error: &CertificateError, server_name: &str) -> St
         NotValidForName | NotValidForNameContext { .. } => {
             format!("x509: certificate is not valid for {server_name}")
         }
-        // `openssl req -x509 -CA` issues server certificates that are marked as a CA.
+        // This case gets its own message because `openssl req -x509 -CA` issues server certificates that are marked as
+        // a CA.
         Other(reason) if matches!(reason.0.downcast_ref(), Some(webpki::Error::CaUsedAsEndEntity)) => {
             "x509: the server's certificate is marked as a CA; reissue it with CA:FALSE".to_owned()
         }
@@ -117,7 +119,8 @@ fn server_tls_version_name(first: &[u8]) -> String {
     }
 }
 
-/// Describes an alert from the server. The two negotiation alerts also explain what lictor supports.
+/// Describes an alert from the server. For `ProtocolVersion` and `HandshakeFailure`, the message also explains what
+/// lictor supports.
 fn describe_alert(alert: AlertDescription) -> String {
     match alert {
         AlertDescription::ProtocolVersion => {

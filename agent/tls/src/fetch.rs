@@ -22,8 +22,8 @@ const BODY_BYTES_MAX: usize = 1 << 20;
 
 const REDIRECTS_MAX: usize = 3;
 
-/// The reason that a URL is rejected. The message continues a sentence that starts with the setting's name. It omits
-/// the URL, which may contain a password.
+/// Why a URL is rejected. The message is worded to follow the name of a setting, as in "must be an https:// URL". The
+/// message omits the URL, which may contain a password.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum UrlError {
     /// The string is not an absolute URL.
@@ -43,8 +43,7 @@ pub enum UrlError {
     UnsupportedScheme,
 }
 
-/// The CA certificates of a [`Client`] are missing or malformed. The message continues a sentence that starts with the
-/// setting's name.
+/// The CA certificates of a [`Client`] are missing or malformed. The message is worded to follow the name of a setting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("must contain CA certificates in PEM format")]
 pub struct InvalidCaError;
@@ -109,7 +108,7 @@ pub fn parse_url(text: &str, requires_https: bool) -> Result<Url, UrlError> {
 /// Resolves `reference` relative to `base`. If `base` is an HTTPS URL, the result must also be an HTTPS URL.
 ///
 /// # Errors
-/// As [`parse_url`].
+/// Fails for the same reasons as [`parse_url`].
 pub fn resolve_reference(base: &Url, reference: &str) -> Result<Url, UrlError> {
     let url = base.join(reference).map_err(UrlError::MalformedReference)?;
     parse_url(url.as_str(), base.scheme() == "https")
@@ -181,7 +180,7 @@ impl Client {
         bearer_token: Option<&str>,
         body: Option<String>,
     ) -> Result<Response<Bytes>, FetchError> {
-        let mut request = request_to(url).header(ACCEPT, "application/json, */*");
+        let mut request = request_builder_for_url(url).header(ACCEPT, "application/json, */*");
         if let Some(token) = bearer_token {
             request = request.header(AUTHORIZATION, format!("Bearer {token}"));
         }
@@ -202,7 +201,7 @@ impl Client {
         headers: HeaderMap,
         body: Bytes,
     ) -> Result<Response<Bytes>, FetchError> {
-        let request = request_to(url).method(Method::POST);
+        let request = request_builder_for_url(url).method(Method::POST);
         let request = headers.iter().fold(request, |request, (name, value)| request.header(name, value));
         self.send_request(env, url, request, body).await
     }
@@ -230,7 +229,7 @@ impl Client {
     }
 }
 
-fn request_to(url: &Url) -> Builder {
+fn request_builder_for_url(url: &Url) -> Builder {
     Request::builder()
         .uri(&url[Position::BeforePath..Position::AfterQuery])
         .header(HOST, &url[Position::BeforeHost..Position::AfterPort])

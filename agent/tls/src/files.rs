@@ -14,7 +14,7 @@ use rustls::{CertificateError, Error, InconsistentKeys};
 use super::certificate::Certificate;
 
 /// The error message for a key type that ring cannot sign with, including the remedy.
-pub(super) const UNSUPPORTED_KEY: &str =
+pub(super) const UNSUPPORTED_KEY_MESSAGE: &str =
     "the key type is not supported: use ECDSA P-256 or P-384, Ed25519, or RSA with 2048 to 4096 bits";
 
 /// Why certificates or a private key could not be read from PEM.
@@ -38,7 +38,7 @@ pub enum PemError {
     InvalidText,
 }
 
-/// Why a certificate cannot be presented with its private key.
+/// Why a certificate and its private key cannot be used together.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the message documents the fields")]
 pub enum KeyError {
@@ -86,7 +86,8 @@ impl OwnCertificate {
     /// Converts the certificate and key to a rustls certificate resolver. Unlike rustls' own constructor, this function
     /// accepts X.509 version 1 certificates.
     pub(super) fn resolver(&self) -> Result<Arc<SingleCertAndKey>, Error> {
-        let key = ring::sign::any_supported_type(&self.key).map_err(|_| Error::General(UNSUPPORTED_KEY.to_owned()))?;
+        let key = ring::sign::any_supported_type(&self.key)
+            .map_err(|_| Error::General(UNSUPPORTED_KEY_MESSAGE.to_owned()))?;
         let leaf = self.leaf().ok_or(CertificateError::BadEncoding)?;
         if key.public_key().is_some_and(|public| *public != *leaf.public_key) {
             return Err(InconsistentKeys::KeyMismatch.into());
@@ -138,7 +139,8 @@ fn read(file: &str) -> Result<Vec<u8>, PemError> {
     let bytes = std::fs::read(file).map_err(|cause| PemError::Unreadable { file: file.to_owned(), cause })?;
     Ok(match text::decode(&bytes) {
         Ok(text) => text.into_owned().into_bytes(),
-        // The text between PEM blocks may contain names in other encodings.
+        // Keep the raw bytes if decoding fails, because the text between PEM blocks may contain names in other
+        // encodings.
         Err(_) => bytes,
     })
 }

@@ -1,5 +1,5 @@
-//! A stream that records the first bytes read. When a server chooses an unsupported TLS version, rustls does not report
-//! the version, so it is read from these bytes.
+//! A stream that records the first bytes that are read from it. If a server chooses an unsupported TLS version, the
+//! recorded bytes reveal that version, which rustls does not report.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;

@@ -26,7 +26,7 @@ pub struct HostPort {
 }
 
 impl HostPort {
-    /// Parses `HOST` or `HOST:PORT`. An IPv6 address needs brackets only before a port.
+    /// Parses `HOST` or `HOST:PORT`. An IPv6 address needs brackets only if a port follows it.
     pub fn parse(text: &str, default_port: u16) -> Option<HostPort> {
         let (host, port) = match text.rsplit_once(':') {
             Some((host, port)) if host.ends_with(']') || !host.contains(':') => (host, port.parse().ok()?),
@@ -47,7 +47,8 @@ impl HostPort {
         }
     }
 
-    /// Resolves the host. Returns the addresses in random order, which spreads the sites over the servers of a hub.
+    /// Resolves the host. Returns the addresses in random order, so that the sites that connect to a hub are spread
+    /// across the hub's servers.
     ///
     /// # Errors
     /// The lookup fails, or finds no address.

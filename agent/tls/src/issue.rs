@@ -168,7 +168,7 @@ impl SigningCa {
     /// Issues a certificate for an existing `public_key`, given as DER.
     ///
     /// # Errors
-    /// As [`SigningCa::issue`], or the key type is unsupported.
+    /// Fails for the same reasons as [`SigningCa::issue`], and also if the key type is unsupported.
     pub fn sign(&self, public_key: &[u8], names: &Names, validity: Validity) -> Result<String, IssueError> {
         let key = PublicKey::read(public_key).ok_or(IssueError::UnsupportedPublicKey)?;
         self.sign_leaf_certificate(&key, names, validity)
@@ -273,8 +273,9 @@ fn to_offset_date_time(at_ms: UnixMs) -> Result<OffsetDateTime, IssueError> {
     OffsetDateTime::from_unix_timestamp(seconds).map_err(|_| IssueError::DateOutOfRange)
 }
 
-/// Re-signs a certificate with the given issuer and subject names. An issuer name must match the CA's subject byte for
-/// byte, but rcgen cannot encode repeated or multi-valued name parts.
+/// Replaces a certificate's issuer name and, optionally, its subject name, and then signs the certificate again. This
+/// step is needed because the issuer name must match the CA's subject byte for byte, and rcgen cannot encode repeated
+/// or multi-valued name parts.
 fn re_sign_with_names(draft: &[u8], issuer: &[u8], subject: Option<&[u8]>, key: &KeyPair) -> Option<Vec<u8>> {
     let mut fields = der::elements(der::elements(draft)?.first()?)?;
     let [_version, _serial, algorithm, draft_issuer, _validity, draft_subject, ..] = &mut fields[..] else {

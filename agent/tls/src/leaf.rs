@@ -11,11 +11,11 @@ use x509_parser::public_key::PublicKey;
 use crate::certificate::{Certificate, parse};
 use crate::issue::supplied::read_key;
 
-/// A certificate that is not a CA's.
+/// An end-entity (non-CA) certificate.
 pub struct LeafCertificate(CertificateDer<'static>);
 
 impl LeafCertificate {
-    /// Reads a PEM certificate. Returns `None` if it is malformed or a CA's.
+    /// Reads a PEM certificate. Returns `None` if the certificate is malformed or is a CA certificate.
     pub fn from_pem(pem: &str) -> Option<LeafCertificate> {
         let der = CertificateDer::from_pem_slice(pem.as_bytes()).ok()?;
         (!Certificate::read(&der)?.is_ca).then_some(LeafCertificate(der))
@@ -27,7 +27,8 @@ impl LeafCertificate {
         if let Ok(key) = read_key(pem) {
             return key.public_key_der() == leaf.public_key().raw;
         }
-        // ring cannot load P-521 keys or large RSA keys. Their encodings contain the public key.
+        // ring cannot load P-521 keys or large RSA keys. The encoding of such a private key contains the public key, so
+        // search the encoding for the certificate's public key.
         let Ok(key) = PrivateKeyDer::from_pem_slice(pem.as_bytes()) else { return false };
         let contains = |part: &[u8]| !part.is_empty() && key.secret_der().windows(part.len()).any(|at| at == part);
         match leaf.public_key().parsed() {
@@ -46,7 +47,7 @@ impl LeafCertificate {
     }
 
     /// Selects the certificate's CAs from PEM `candidates`: the issuer first, then the issuer's issuer, and so on.
-    pub fn chain_among(&self, candidates: &[String]) -> Vec<String> {
+    pub fn select_issuer_chain(&self, candidates: &[String]) -> Vec<String> {
         let read = |pem: &str| Certificate::read(&CertificateDer::from_pem_slice(pem.as_bytes()).ok()?);
         let cas: Vec<_> = candidates.iter().filter_map(|pem| Some((pem, read(pem)?))).collect();
         let (mut chain, mut issuers) = (Vec::new(), Vec::from_iter(Certificate::read(&self.0).map(|leaf| leaf.issuer)));

@@ -22,7 +22,8 @@
 //! - webpki builds certificate paths, and `x509-parser` reads fields. webpki rejects X.509 version 1, so such a
 //!   certificate is verified directly against a trusted CA.
 //! - RPC, WAN and mesh certificates are verified against the agent's clock, which the simulator replaces.
-//! - Revocations change while connections are open, so a [`PeerPolicy`] applies them after the handshake.
+//! - A certificate can be revoked while a connection is open, so a [`PeerPolicy`] checks for revocation after the
+//!   handshake.
 //! - A reload that fails changes nothing. Open connections keep their configuration.
 
 mod accepted;
@@ -79,7 +80,7 @@ pub use port::{PortTls, PortTlsSettings};
 pub use prefixed_stream::PrefixedStream;
 pub use protocols::{CipherSuiteError, Protocols};
 pub use roots::{RootsError, TrustedRoots};
-pub use signer::{SignerError, names_of_signer};
+pub use signer::{SignerError, verify_and_get_signer_names};
 pub use sites::{VerifyError, WanTls};
 pub use unverified::connect_unverified;
 pub use validate::validate;

@@ -91,11 +91,12 @@ impl MeshTls {
 
     /// Verifies a chain and returns the leaf's names.
     ///
-    /// A clock that is earlier than the service's own certificate is wrong, as after a power cut on a host without a
-    /// real-time clock. The chain is then verified at the latest time that either side's certificates prove has passed.
+    /// If the clock shows a time before the service's own certificate was issued, the clock is wrong. This happens
+    /// after a power cut on a host without a real-time clock. In that case, verification uses the latest `notBefore`
+    /// time of any local or peer certificate instead of the clock, because that time must already have passed.
     ///
     /// # Errors
-    /// As [`MeshRoots::verify_chain_and_get_names`].
+    /// Fails for the same reasons as [`MeshRoots::verify_chain_and_get_names`].
     pub fn verify_chain_and_get_names(
         &self,
         chain: &[CertificateDer<'_>],
@@ -154,7 +155,7 @@ mod tests {
     use crate::issue::{Names, SigningCa, Validity};
 
     #[test]
-    fn a_host_whose_clock_is_behind_accepts_all_certificates_except_those_known_to_have_expired() {
+    fn a_host_with_a_lagging_clock_rejects_only_certificates_known_to_have_expired() {
         let (now_ms, day_ms) = (SystemClock.wall_ms(), 86_400_000);
         let days = |from: u64, until: u64| Validity {
             from_ms: now_ms + from * day_ms - day_ms,
@@ -171,7 +172,7 @@ mod tests {
             let chain = [CertificateDer::from_pem_slice(other.certificate.as_bytes()).unwrap()];
             tls.unwrap().verify_chain_and_get_names(&chain, &SystemClock).is_ok()
         };
-        // The clock shows day 1.
+        // On the time scale of `days`, the system clock is at day 1.
         let others = [days(9, 12), days(11, 14), days(0, 3)];
         assert_eq!(others.map(|other| accepts(days(10, 13), other)), [true, true, false]);
         assert_eq!(others.map(|other| accepts(days(0, 3), other)), [false, false, true]);

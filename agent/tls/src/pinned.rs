@@ -33,7 +33,7 @@ pub enum PinnedError {
     Handshake(HandshakeError),
 }
 
-/// Performs the TLS handshake with `server_name`, whose chain must include the CA with this digest.
+/// Performs the TLS handshake with `server_name`. The server's chain must include the CA whose digest is `authority`.
 ///
 /// # Errors
 /// The handshake or the verification failed.

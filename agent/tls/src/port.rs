@@ -43,8 +43,8 @@ pub struct PortTls {
     /// rejected.
     in_use: ArcSwapOption<ActivePortTls>,
     /// The sources of the certificate. The lock is held during a change, so that a reload and a renewal cannot undo
-    /// each other. The value is `None` until the settings are loaded, which keeps an issued certificate from opening
-    /// the port before `verify_incoming` is known.
+    /// each other. The value is `None` until the settings are loaded. Otherwise, installing an issued certificate could
+    /// let the port accept clients before `verify_incoming` is known.
     sources: Mutex<Option<CertificateSources>>,
 }
 
@@ -77,7 +77,7 @@ impl PortTls {
     /// Checks that [`PortTls::load`] would succeed, without changing anything.
     ///
     /// # Errors
-    /// As [`PortTls::load`].
+    /// Fails for the same reasons as [`PortTls::load`].
     pub async fn check(&self, settings: &PortTlsSettings) -> Result<(), ConfigError> {
         let issued = self.sources.lock().await.as_ref().and_then(|sources| sources.issued.clone());
         self.build(CertificateSources { settings: settings.clone(), issued }).await.map(drop)
@@ -86,7 +86,7 @@ impl PortTls {
     /// Installs a certificate from `auto_encrypt`. A certificate from a file takes precedence.
     ///
     /// # Errors
-    /// As [`PortTls::load`].
+    /// Fails for the same reasons as [`PortTls::load`].
     pub async fn install_issued(&self, issued: IssuedCertificate) -> Result<(), ConfigError> {
         let mut sources = self.sources.lock().await;
         let settings = sources.as_ref().ok_or(ConfigError::PortNotLoaded)?.settings.clone();
@@ -127,11 +127,11 @@ impl PortTls {
         Box::new(TlsListener { listener, tls: Arc::clone(self), handshake_timeout, refusal })
     }
 
-    /// Builds a configuration for another listener that shares this port's certificate, including after reloads. It
-    /// offers the ALPN `protocol` and requests no client certificate.
+    /// Builds a configuration for another listener, which always presents this port's current certificate, even after a
+    /// reload. That listener offers `protocol` through ALPN and requests no client certificate.
     ///
     /// # Errors
-    /// rustls supports none of these versions.
+    /// rustls supports none of the TLS versions that `protocols` allows.
     pub fn config_sharing_certificate(
         self: &Arc<Self>,
         protocol: &[u8],

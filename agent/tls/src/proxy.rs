@@ -53,7 +53,7 @@ pub struct ProxySettings {
 }
 
 impl ProxySettings {
-    /// Reads `HTTPS_PROXY` and `NO_PROXY`, or their lowercase forms if they are unset or empty.
+    /// Reads `HTTPS_PROXY` and `NO_PROXY`. If a variable is unset or empty, its lowercase form is read instead.
     pub fn from_env() -> ProxySettings {
         let read = |names: [&str; 2]| {
             let value = names.into_iter().filter_map(std::env::var_os).find(|value| !value.is_empty());
@@ -63,7 +63,8 @@ impl ProxySettings {
     }
 
     /// Creates the settings. `url` is empty or `[http://][USER:PASSWORD@]HOST[:PORT]`. `no_proxy` is a comma-separated
-    /// list of `*`, CIDR ranges, and IP addresses or domains with an optional port. A domain includes its subdomains.
+    /// list. Each entry is `*`, a CIDR range, an IP address or a domain. An IP address or a domain may have a port. A
+    /// domain also matches its subdomains.
     pub fn new(url: &str, no_proxy: &str) -> ProxySettings {
         let url = url.trim();
         ProxySettings { proxy: (!url.is_empty()).then(|| Proxy::parse(url)), no_proxy: no_proxy.to_owned() }
@@ -72,7 +73,7 @@ impl ProxySettings {
     /// Returns the proxy for connections to `target`, or `None` if they are direct.
     ///
     /// # Errors
-    /// The connection needs the proxy, and its URL is malformed.
+    /// The connection needs the proxy, and the proxy's URL is malformed.
     pub fn proxy_for(&self, target: &HostPort) -> Result<Option<&Proxy>, ProxyUrlError> {
         let is_exempt = self.no_proxy.split(',').any(|entry| no_proxy_entry_matches(entry.trim(), target));
         let proxy = self.proxy.as_ref().filter(|_| !is_exempt).map(Result::as_ref).transpose();
@@ -160,7 +161,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_proxy_matches_domains_addresses_and_ports() {
+    fn the_no_proxy_setting_supports_domains_and_addresses_and_ports() {
         for (no_proxy, hub, is_direct) in [
             ("", "hub.example", false),
             ("*", "hub.example", true),

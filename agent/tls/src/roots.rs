@@ -72,7 +72,7 @@ impl TrustedRoots {
         roots
     }
 
-    /// Loads the certificates in `file`, or else the certificates in the directory `folder`. Returns `None` if both
+    /// Loads the certificates from `file`, or from the directory `folder` if `file` is unset. Returns `None` if both
     /// paths are empty.
     ///
     /// # Errors
@@ -86,11 +86,12 @@ impl TrustedRoots {
         Ok(Some(trusted))
     }
 
-    /// Loads the CA certificates for an agent. Unlike `read`, this pins a non-CA certificate: the certificate itself is
-    /// trusted, but not as an issuer.
+    /// Loads the CA certificates for an agent. Unlike `read`, this function pins any certificate that is not a CA: the
+    /// certificate itself is trusted, but not as an issuer.
     ///
     /// # Errors
-    /// As [`TrustedRoots::read`]; or no certificate is a CA or self-signed.
+    /// Fails for the same reasons as [`TrustedRoots::read`], and also if none of the certificates is a CA or
+    /// self-signed.
     pub fn read_cas(file: &str, folder: &str) -> Result<Option<TrustedRoots>, RootsError> {
         let Some(found) = read_files(file, folder)? else { return Ok(None) };
         let (mut trusted, mut has_self_signed) = (TrustedRoots::none(), false);
@@ -174,8 +175,8 @@ impl TrustedRoots {
     }
 }
 
-/// Reads the certificates in `file`, or else the certificates in the directory `folder`, each with its file name.
-/// Returns `None` if both paths are empty.
+/// Reads the certificates from `file`, or from the directory `folder` if `file` is unset. Returns each certificate with
+/// its file name, or `None` if both paths are empty.
 fn read_files(file: &str, folder: &str) -> Result<Option<Vec<(String, CertificateDer<'static>)>>, RootsError> {
     let files: BTreeSet<String> = match (file, folder) {
         ("", "") => return Ok(None),

@@ -1,5 +1,5 @@
-//! Identifies the signer of a message by a certificate that may have expired, so that an agent can renew its
-//! certificate after a long outage.
+//! Uses a certificate to identify the signer of a message. The certificate may have expired, because an agent must be
+//! able to renew its certificate after a long outage.
 
 use std::time::Duration;
 
@@ -31,7 +31,7 @@ pub enum SignerError {
 ///
 /// # Errors
 /// A certificate is malformed, or either verification fails.
-pub fn names_of_signer(
+pub fn verify_and_get_signer_names(
     authority: &str,
     pem: &str,
     message: &[u8],
@@ -76,7 +76,7 @@ mod tests {
 
         let signed = |key: &CertificateKeyPair| key.sign(b"message").unwrap();
         let ask = |authority: &str, message: &[u8], signature: &[u8]| {
-            names_of_signer(authority, &certificate, message, signature)
+            verify_and_get_signer_names(authority, &certificate, message, signature)
         };
         let known = ask(&ours.certificate, b"message", &signed(&key)).unwrap();
         assert_eq!(known, ["client.dc1.consul", "spiffe://consul/agent/client/dc/dc1/id/n1"]);

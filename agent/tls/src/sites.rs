@@ -1,5 +1,5 @@
-//! mTLS between datacenters. The TLS handshake accepts any certificate, and the caller verifies it afterwards: an
-//! invited datacenter is unknown until it presents its invitation.
+//! mTLS between datacenters. The TLS handshake accepts any certificate, and the caller verifies the certificate
+//! afterwards. The reason is that an invited datacenter is unknown until it presents its invitation.
 
 mod statement;
 mod undated;

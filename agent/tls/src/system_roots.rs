@@ -72,7 +72,7 @@ impl ServerCertVerifier for SystemRoots {
         let verifier =
             TrustedServerVerifier { roots: self.roots.load_full(), verifies_name: true, algorithms: self.algorithms };
         let result = verifier.verify_server_cert(sent, intermediates, name, ocsp, now);
-        // A self-signed certificate that is not in the bundle fails as `Other`.
+        // Also reread after `Other`, which is the error for a self-signed certificate that is not in the bundle.
         if let Err(Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::Other(_))) = result {
             self.reread();
         }

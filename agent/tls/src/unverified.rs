@@ -12,8 +12,8 @@ use super::PinnedError;
 use super::connector::handshake;
 use super::sites::AnyCertificateVerifier;
 
-/// Performs the TLS handshake, and returns the server's certificate chain. The server has the private key of the first
-/// certificate. Nothing else is verified.
+/// Performs the TLS handshake, and returns the server's certificate chain. The handshake verifies only that the server
+/// has the private key of the first certificate.
 ///
 /// # Errors
 /// The handshake failed.

@@ -1,7 +1,8 @@
-//! X.509 version 1 certificates, which `openssl x509 -req` issues without extensions and webpki refuses to parse.
+//! Verifies X.509 version 1 certificates. `openssl x509 -req` issues them when no extensions are given, and webpki
+//! refuses to parse them.
 //!
-//! Such a certificate has no alternative names, so it never passes a hostname check. No path is built for it: its issuer
-//! must be a trusted CA itself.
+//! Such a certificate has no alternative names, so it never passes a hostname check. No path is built for it: its
+//! issuer must be a trusted CA itself.
 
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::WebPkiSupportedAlgorithms;
@@ -26,7 +27,8 @@ pub(super) fn verify_issuer(der: &[u8], authorities: &RootCertStore) -> Result<(
     let algorithms = webpki::ALL_VERIFICATION_ALGS.iter().copied();
     let algorithms: Vec<_> = algorithms.filter(|known| known.signature_alg_id().as_ref() == algorithm).collect();
     let is_signed = authorities.roots.iter().any(|authority| {
-        // Name constraints cannot be checked without names.
+        // Skip CAs with name constraints, because the constraints cannot be checked without the certificate's
+        // alternative names.
         authority.name_constraints.is_none()
             && der::encode(Tag::Sequence, &authority.subject) == certificate.issuer
             && is_signed_by(

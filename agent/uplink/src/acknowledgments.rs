@@ -1,4 +1,4 @@
-//! Tells from QUIC's acknowledgments whether the other side still receives packets, without sending it a request.
+//! Uses QUIC's acknowledgments to detect whether the other side still receives packets, without sending a request.
 
 use std::time::Duration;
 
@@ -7,16 +7,17 @@ use tokio::time::{sleep, timeout};
 
 use crate::Uplink;
 
-/// How often the counters are read while an acknowledgment is expected. quinn has no notification for one.
+/// The interval for polling the connection's counters while an acknowledgment is expected. quinn has no notification
+/// for acknowledgments.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How long a packet may stay unacknowledged before its connection counts as unresponsive.
-const RESPONSE_TIME_MAX: Duration = Duration::from_secs(2);
+const ACKNOWLEDGMENT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The number of round trips that every wait for an acknowledgment allows.
-const ROUND_TRIPS_MAX: u32 = 4;
+/// The minimum timeout for an acknowledgment, in round trips.
+const ACKNOWLEDGMENT_TIMEOUT_ROUND_TRIPS: u32 = 4;
 
-/// Counts the sent keepalives and stream data, which the other side must acknowledge.
+/// Counts the keepalive and stream frames that have been sent. The other side must acknowledge these frames.
 fn frames_to_acknowledge(stats: &ConnectionStats) -> u64 {
     stats.frame_tx.ping + stats.frame_tx.datagram + stats.frame_tx.stream
 }
@@ -34,11 +35,11 @@ impl Uplink {
     pub async fn until_unresponsive(&self) {
         loop {
             let before = self.shared.connection.stats();
-            sleep(RESPONSE_TIME_MAX).await;
+            sleep(ACKNOWLEDGMENT_TIMEOUT).await;
             let after = self.shared.connection.stats();
             if frames_to_acknowledge(&after) > frames_to_acknowledge(&before)
                 && after.frame_rx.acks == before.frame_rx.acks
-                && timeout(self.extend_for_slow_path(RESPONSE_TIME_MAX), self.until_next_acknowledgment())
+                && timeout(self.extend_for_slow_path(ACKNOWLEDGMENT_TIMEOUT), self.until_next_acknowledgment())
                     .await
                     .is_err()
             {
@@ -49,7 +50,7 @@ impl Uplink {
 
     /// On the dialing side, waits until the other side has acknowledged a packet that is not part of the handshake.
     pub(crate) async fn exchange_packets_after_handshake(&self) {
-        // The acknowledgments of the handshake precede this frame.
+        // Wait for the `HANDSHAKE_DONE` frame first, because it follows the acknowledgments of the handshake packets.
         while self.shared.connection.stats().frame_rx.handshake_done == 0 {
             sleep(POLL_INTERVAL).await;
         }
@@ -57,9 +58,9 @@ impl Uplink {
         self.until_next_acknowledgment().await;
     }
 
-    /// Returns `limit`, or several round trips if they take longer.
+    /// Returns `limit` or the duration of several round trips, whichever is longer.
     pub(crate) fn extend_for_slow_path(&self, limit: Duration) -> Duration {
-        limit.max(self.shared.connection.rtt() * ROUND_TRIPS_MAX)
+        limit.max(self.shared.connection.rtt() * ACKNOWLEDGMENT_TIMEOUT_ROUND_TRIPS)
     }
 
     pub(crate) fn acknowledgments_received(&self) -> u64 {

@@ -1,4 +1,4 @@
-//! Chooses the transport that the next connection tries first. No I/O or clock.
+//! Chooses the transport that the next connection tries first. This module performs no I/O and reads no clock.
 //!
 //! Some firewalls let the first packets of every QUIC connection pass, and drop the rest. A successful handshake is
 //! therefore no proof that a transport works.
@@ -7,23 +7,24 @@ use std::time::Duration;
 
 use crate::Transport;
 
-/// After connections over the fallback transport have lasted this long in all, the next attempt starts with the cheaper
-/// transport again. A working connection is never given up for that, because TCP and QUIC cost about the same.
+/// How long the fallback transport stays preferred, measured as the total duration of its connections. After that, the
+/// next attempt starts with the cheaper transport again. A working connection is never closed just to switch back,
+/// because TCP and QUIC cost about the same.
 const FALLBACK_DURATION: Duration = Duration::from_secs(3600);
 
 /// A connection has stalled if it goes silent within this time after its handshake.
-const STALL_PERIOD: Duration = Duration::from_secs(60);
+const STALL_WINDOW_AFTER_HANDSHAKE: Duration = Duration::from_secs(60);
 
-/// Silence ends a connection after at most this many keepalive intervals.
+/// A connection that receives nothing times out after at most this many keepalive intervals.
 const KEEP_ALIVES_UNTIL_TIMEOUT: u32 = 4;
 
 /// The number of consecutive stalled connections after which the other transport is tried first. A single stall may be
 /// an outage.
 const STALLS_BEFORE_FALLBACK: u8 = 2;
 
-/// The age at which a connection has shown that it did not stall.
+/// Returns the maximum lifetime of a stalled connection. A connection that reaches this age did not stall.
 fn stalled_lifetime_max(keep_alive: Duration) -> Duration {
-    STALL_PERIOD + keep_alive * KEEP_ALIVES_UNTIL_TIMEOUT
+    STALL_WINDOW_AFTER_HANDSHAKE + keep_alive * KEEP_ALIVES_UNTIL_TIMEOUT
 }
 
 /// How a connection ended.
@@ -39,13 +40,13 @@ pub struct ConnectionEnd {
     pub went_silent: bool,
 }
 
-/// What the earlier connections over one path have shown about its transports.
+/// The choice of transport for one network path, based on the outcomes of earlier connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TransportChoice {
     cheaper: Transport,
     /// Whether the cheaper transport has failed recently.
     uses_fallback: bool,
-    /// The total duration of the connections since that failure.
+    /// The total duration of the connections since the cheaper transport failed.
     fallback_time: Duration,
     /// The number of consecutive connections that stalled.
     stalls: u8,
@@ -63,8 +64,9 @@ impl TransportChoice {
         if self.uses_fallback { self.cheaper.other() } else { self.cheaper }
     }
 
-    /// If the last connection stalled, returns for how long the next one should be given up as soon as it goes silent.
-    pub fn suspicion_period(&self, keep_alive: Duration) -> Option<Duration> {
+    /// If the last connection stalled, returns the length of a trial period for the next connection. During that
+    /// period, the caller should close the connection as soon as it goes silent.
+    pub fn trial_period_after_stall(&self, keep_alive: Duration) -> Option<Duration> {
         (self.stalls > 0).then(|| stalled_lifetime_max(keep_alive))
     }
 
@@ -103,7 +105,7 @@ mod tests {
     use crate::Transport::{Quic, Tcp};
 
     /// Records a connection over the preferred transport, and returns the transport that is preferred afterward.
-    fn connect_for(choice: &mut TransportChoice, seconds: u64, went_silent: bool) -> Transport {
+    fn simulate_connection(choice: &mut TransportChoice, seconds: u64, went_silent: bool) -> Transport {
         let (transport, lasted) = (choice.preferred(), Duration::from_secs(seconds));
         choice.record_connected(transport);
         choice.record_end(ConnectionEnd { transport, lasted, keep_alive: KEEP_ALIVE_DEFAULT, went_silent });
@@ -111,25 +113,25 @@ mod tests {
     }
 
     #[test]
-    fn two_stalled_connections_in_a_row_switch_to_the_other_transport() {
+    fn the_transport_is_switched_after_two_consecutive_connections_stall() {
         let mut choice = TransportChoice::default();
-        assert_eq!([(); 4].map(|()| connect_for(&mut choice, 105, true)), [Quic, Tcp, Tcp, Quic]);
+        assert_eq!([(); 4].map(|()| simulate_connection(&mut choice, 105, true)), [Quic, Tcp, Tcp, Quic]);
     }
 
     #[test]
-    fn outages_and_deliberate_closes_do_not_switch_the_transport() {
+    fn the_transport_is_not_switched_after_an_outage_or_a_deliberate_close() {
         let mut choice = TransportChoice::default();
         for (seconds, went_silent) in [(105, true), (600, true), (105, true), (1, false), (1, false)] {
-            assert_eq!(connect_for(&mut choice, seconds, went_silent), Quic);
+            assert_eq!(simulate_connection(&mut choice, seconds, went_silent), Quic);
         }
     }
 
     #[test]
-    fn a_fallback_ends_after_an_hour_even_if_no_connection_lasts_that_long() {
+    fn the_tcp_fallback_ends_after_one_hour_of_total_connection_time() {
         let mut choice = TransportChoice::default();
         choice.record_connected(Tcp);
         assert_eq!(
-            [1200, 1200, 1199, 1].map(|seconds| connect_for(&mut choice, seconds, false)),
+            [1200, 1200, 1199, 1].map(|seconds| simulate_connection(&mut choice, seconds, false)),
             [Tcp, Tcp, Tcp, Quic]
         );
         assert_eq!(choice, TransportChoice::default());
@@ -139,7 +141,7 @@ mod tests {
     fn the_cheaper_transport_is_preferred_until_it_fails() {
         let mut choice = TransportChoice::default();
         choice.set_cheaper(Tcp);
-        assert_eq!(connect_for(&mut choice, 3600, false), Tcp);
+        assert_eq!(simulate_connection(&mut choice, 3600, false), Tcp);
         choice.record_connected(Quic);
         choice.set_cheaper(Tcp);
         assert_eq!(choice.preferred(), Quic);

@@ -35,8 +35,8 @@ pub const POOL_INITIAL_STREAM_LIMIT: u32 = 64;
 pub const POOL_KEEP_ALIVE: Duration = Duration::from_secs(10);
 const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The limit on connection attempts that wait to be accepted. `PENDING_BYTES_MAX` limits the bytes buffered for each
-/// attempt.
+/// The maximum number of connection attempts that can be waiting to be accepted. `PENDING_BYTES_MAX` limits the bytes
+/// buffered for each attempt.
 pub(crate) const PENDING_CONNECTIONS_MAX: usize = 512;
 const PENDING_BYTES_MAX: u64 = 8 << 10;
 
@@ -53,8 +53,9 @@ const DATAGRAM_BUFFER_BYTES: usize = 1 << 10;
 /// the close.
 const SITE_INITIAL_RTT: Duration = Duration::from_millis(1_100);
 
-/// The limit on a random addition to [`SITE_INITIAL_RTT`]. Without it, the sites that a busy hub has postponed would
-/// all retransmit at the same moment, and be postponed again. Two retransmissions still fit into one attempt.
+/// The maximum jitter that is added to [`SITE_INITIAL_RTT`]. A busy hub postpones handshakes. Without jitter, all
+/// affected sites would retransmit at the same moment, and be postponed again. Even with the jitter, two
+/// retransmissions fit into one connection attempt.
 const SITE_INITIAL_RTT_JITTER_MS: u64 = 400;
 
 /// Everything needed to open or accept a connection with one certificate.
@@ -63,8 +64,8 @@ pub(crate) struct Config {
     pub allowed: AllowList,
     pub path_mtu: Option<u16>,
     pub server: ServerConfig,
-    /// Like `server`, but sends one packet per system call. quinn otherwise keeps a buffer for at least ten packets in
-    /// each connection, which becomes resident as it is used.
+    /// Like `server`, but sends one packet per system call. Otherwise, quinn keeps a buffer for at least ten packets in
+    /// each connection, and that buffer becomes resident memory as it is used.
     pub compact_server: Arc<ServerConfig>,
     pub pool_client: ClientConfig,
     site_client: ClientConfig,

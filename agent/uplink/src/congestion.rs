@@ -15,7 +15,7 @@ use quinn_proto::RttEstimator;
 
 use crate::queue_limit::{Acknowledgment, QueueLimit};
 
-/// The minimum congestion window, in bytes: one second at 256 kbit/s.
+/// The minimum congestion window, in bytes. It equals one second of traffic at 256 kbit/s.
 pub(crate) const WINDOW_MIN: u64 = 32 << 10;
 
 /// A flag that is set once the other side has acknowledged a packet or sent a Retry packet. The congestion controller

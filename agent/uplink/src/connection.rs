@@ -20,7 +20,7 @@ use crate::address::AllowList;
 use crate::priority::{TrafficClass, Tunnels, prioritize};
 use crate::{ConnectionEnd, StreamError};
 
-/// The time for which [`Uplink::keep_nat_open`] keeps sending packets after a request. It sends one packet every
+/// How long [`Uplink::keep_nat_open`] keeps sending packets after a request. That method sends one packet every
 /// `NAT_REFRESH_INTERVAL`.
 const NAT_REFRESH_DURATION_AFTER_REQUEST: Duration = Duration::from_secs(60);
 const NAT_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
@@ -28,7 +28,7 @@ const NAT_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// The QUIC application error code that is sent whenever a connection is closed.
 pub(crate) const CLOSE_CODE: VarInt = VarInt::from_u32(1);
 
-/// The reason with which a site closes a connection whose keepalive went unanswered.
+/// The close reason that a site sends when its keepalive gets no response.
 pub(crate) const SILENCE_CLOSE_REASON: &str = "the hub server did not answer a keepalive";
 
 /// The protocol that carries a connection.
@@ -100,7 +100,7 @@ pub(crate) struct ConnectionState {
 
 impl ConnectionState {
     pub fn close(&self, reason: &str) {
-        // A second close would replace the first reason.
+        // Close only once, because a second close would replace the first reason.
         if self.connection.close_reason().is_none() && self.local_reason.set(reason.to_owned()).is_ok() {
             self.connection.close(CLOSE_CODE, reason.as_bytes());
         }
@@ -180,7 +180,7 @@ impl Uplink {
         u32::try_from(self.shared.connection.rtt().as_micros()).unwrap_or(u32::MAX)
     }
 
-    /// The current address of the other side, or of the proxy in between.
+    /// The current address of the other side, or the proxy's address if the connection goes through a proxy.
     pub fn address(&self) -> SocketAddr {
         self.shared.connection.remote_address()
     }
@@ -253,7 +253,7 @@ impl Uplink {
     }
 
     /// Returns the number of streams that are marked as mesh tunnels, whichever side opened them.
-    pub fn open_tunnels(&self) -> u32 {
+    pub fn open_tunnel_count(&self) -> u32 {
         self.shared.tunnels.count()
     }
 

@@ -40,7 +40,7 @@ const ADDRESSES_MAX: usize = 16;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HubDialOptions {
     /// The keepalive interval, clamped to [`KEEP_ALIVE_RANGE`]. Over TCP the interval is 2.2 times as long. The idle
-    /// timeout is three times this value plus 5 seconds.
+    /// timeout is `3 * keep_alive` plus 5 seconds.
     pub keep_alive: Duration,
     /// The transport to try first.
     pub prefer: Transport,
@@ -103,8 +103,8 @@ impl Dialer {
         {
             return Ok(uplink);
         }
-        // Test TCP while QUIC still retransmits, so that a server that is down costs no extra time, and a server that
-        // has just returned is reached over QUIC.
+        // Probe TCP while QUIC is still retransmitting. This has two benefits: the probe adds no delay if the server is
+        // down, and a server that has just come back up can still be reached over QUIC.
         let accepts_tcp = async {
             let probe = async {
                 sleep(POOL_HANDSHAKE_TIMEOUT - TCP_RESPONSE_TIMEOUT).await;
@@ -279,9 +279,9 @@ impl HubAttempt<'_> {
 
     async fn dial_without_proxy(&mut self, to: SocketAddr) -> Result<Uplink, ConnectError> {
         if self.silent.contains(&to) {
-            // Try UDP again if the hub accepts TCP: the first UDP packet may have been lost, or the hub may have
-            // started since. Without a second attempt, an outage would leave many sites on TCP. The TCP probe is closed
-            // at once, so that it holds none of the hub's handshake slots.
+            // If the hub accepts TCP, try UDP again: the first UDP packet may have been lost, or the hub may have
+            // started after the first attempt. Without a second attempt, an outage would leave many sites on TCP. The
+            // TCP probe is closed at once, so that it holds none of the hub's handshake slots.
             drop(self.dialer.connect_tcp(to).await?);
             if let Ok(uplink) = self.quic_handshake(to, UDP_RETRY_RESPONSE_TIMEOUT).await {
                 return Ok(uplink);

@@ -22,7 +22,8 @@
 //! ```
 //!
 //! One port serves two protocols, selected by ALPN: `lictor/1` for the WAN pool and cluster peers, and `lictor/2` for
-//! sites. The handshake proves only that the other side has the key of [`Uplink::chain`]. The caller verifies the chain.
+//! sites. The handshake proves only that the other side has the private key of the leaf certificate in
+//! [`Uplink::chain`]. The caller verifies the chain.
 //!
 //! Only the dialing side sends keepalives. That side also determines the idle timeout, because QUIC uses the shorter of
 //! the timeouts that the two sides offer. All I/O goes through [`agent_runtime::env::Env`].

@@ -1,4 +1,4 @@
-//! What a connection costs on a metered link, and the means to adapt its keepalives.
+//! Measures a connection's traffic on a metered link, and provides methods for adapting the connection's keepalives.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -49,7 +49,8 @@ impl Uplink {
         let _ = self.shared.connection.send_datagram(Bytes::from_static(&[0]));
     }
 
-    /// A counter that grows whenever the other side validates a new address or port of this side.
+    /// Returns a counter that increases whenever this side's address or port has changed and the other side validates
+    /// the new path.
     pub fn address_validations(&self) -> u64 {
         self.shared.connection.stats().frame_rx.path_challenge
     }

@@ -1,11 +1,13 @@
 //! Shares a WAN connection between management traffic and mesh tunnels.
 //!
-//! QUIC sends the streams with the highest [`Priority`] first, and takes turns among equals. Equal turns for all tunnels
-//! would give a new visitor 1/200 of a slow link beside 200 downloads. The newest transfers therefore go first. Their
-//! number is limited, so that a crowd of new visitors delays neither management nor the next visitor for long.
+//! QUIC sends the streams with the highest [`Priority`] first, and alternates between streams of equal priority. If all
+//! tunnels had the same priority, a new client request would get 1/200 of a slow link that already carries 200
+//! downloads. The newest transfers therefore go first. Only a few transfers count as the newest, so that a burst of new
+//! requests does not delay management traffic or the next request for long.
 //!
-//! A priority helps only once the data is in the send buffer and the other side has room for it. Tunnels therefore
-//! enlarge both windows of their connection, instead of using the share of management traffic.
+//! A priority helps only once the data is in the send buffer and the receiver has capacity for it. Each tunnel
+//! therefore enlarges the connection's send and receive windows, instead of using the capacity that is meant for
+//! management traffic.
 
 use std::collections::VecDeque;
 use std::io;
@@ -26,17 +28,19 @@ use crate::transfer::{Phase, Transfer};
 /// The bytes that a tunnel may always have in transit, however many other tunnels are stalled.
 pub const TUNNEL_WINDOW_MIN: u32 = 32 << 10;
 
-/// The number of tunnels for which a site connection has room for a whole stream window. The tunnels of version 0.7 fill
-/// that window when they stall. Later versions use the room for a limited number of fast tunnels.
+/// On a site connection, up to this many tunnels each enlarge the connection's windows by a whole stream window.
+/// Version 0.7 needs this capacity, because a stalled tunnel fills its whole stream window in that version. Later
+/// versions use the capacity for a limited number of fast tunnels.
 const FULL_WINDOW_SITE_TUNNELS: u32 = 64;
 
-/// The number of transfers in the same phase that count as the newest. A browser opens six connections.
+/// The maximum number of transfers in each phase that get the higher priority for being the newest. For comparison, a
+/// browser opens six connections.
 const NEWEST_TRANSFERS_MAX: usize = 8;
 
-/// The order in which streams are sent. The values are QUIC's, whose default is zero.
+/// The order in which streams are sent. The values are QUIC stream priorities, and the default priority is zero.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Priority {
-    /// Management streams that have sent little.
+    /// Management streams that have sent little data.
     ShortMessage = 0,
     /// Other management streams, which take turns with the newest tunnel transfers in [`Phase::Start`].
     LongMessageOrNewestStart = -1,
@@ -48,8 +52,8 @@ enum Priority {
     Bulk = -4,
 }
 
-/// Returns the size of a connection's send and receive windows. A tunnel adds a quarter more than it can use, because
-/// quinn withholds up to an eighth of the receive window before it announces free space.
+/// Returns the size of a connection's send and receive windows. For each tunnel, the windows grow by 25% more than the
+/// tunnel can use, because quinn withholds up to an eighth of the receive window before it announces free space.
 fn connection_window(tunnels: u32, is_site: bool) -> u32 {
     let full = if is_site { tunnels.min(FULL_WINDOW_SITE_TUNNELS) } else { tunnels };
     let used = (tunnels - full).saturating_mul(TUNNEL_WINDOW_MIN).saturating_add(full.saturating_mul(STREAM_WINDOW));
@@ -60,7 +64,8 @@ fn connection_window(tunnels: u32, is_site: bool) -> u32 {
 pub(crate) struct Tunnels {
     is_site: bool,
     open: AtomicU32,
-    /// The windows follow the peak, because QUIC cannot take back a window that it has announced.
+    /// The highest number of tunnels that were open at once. The windows are sized for this number, because QUIC cannot
+    /// shrink a window that it has announced.
     peak: Mutex<u32>,
     starts: NewestTransfers,
     pages: NewestTransfers,
@@ -81,7 +86,8 @@ impl Tunnels {
         self.open.load(Ordering::Relaxed)
     }
 
-    /// Sets the connection's windows to the size that an authenticated remote side and the tunnels need.
+    /// Sets the connection's windows to the base size for an authenticated remote side, plus the capacity for the
+    /// tunnels.
     pub fn raise_windows(&self, connection: &Connection) {
         let mut peak = self.peak.lock();
         *peak = self.count().max(*peak);
@@ -126,7 +132,7 @@ impl NewestTransfers {
 struct Sender {
     tx: SendStream,
     priority: Priority,
-    /// The tunnels that this stream counts among; `None` for a management stream.
+    /// The connection's tunnels if this stream is a tunnel, or `None` if it is a management stream.
     tunnels: Option<Arc<Tunnels>>,
 }
 
@@ -171,7 +177,8 @@ impl TrafficClass {
     }
 }
 
-/// Joins the halves of a stream whose priority follows its class and what it has sent.
+/// Joins the send and receive halves into one stream. The stream's priority depends on its traffic class and on how
+/// much data it has sent.
 pub(crate) fn prioritize(
     connection: &Connection,
     tunnels: &Arc<Tunnels>,
@@ -229,7 +236,8 @@ impl AsyncWrite for PrioritizedStream {
         if self.transfer.restart_after_pause(now) {
             self.phase = None;
         }
-        // quinn queues a stream with the priority that it has at the time of the write.
+        // Update the priority before writing, because quinn queues a stream with the priority that the stream has at
+        // the time of the write.
         self.update_priority();
         let polled = AsyncWrite::poll_write(Pin::new(&mut self.sender.lock().tx), context, data);
         match polled {

@@ -10,8 +10,8 @@ use crate::congestion::WINDOW_MIN;
 /// The time that packets may spend in queues before the window shrinks.
 const QUEUE_DELAY_MAX: Duration = Duration::from_millis(300);
 
-/// A delay that lasts for this long despite the minimum window is caused by other traffic or by a new route.
-const FOREIGN_DELAY_DURATION: Duration = Duration::from_secs(10);
+/// If a delay lasts this long although the window is at its minimum, the cause is other traffic or a new route.
+const EXTERNAL_DELAY_DETECTION_TIME: Duration = Duration::from_secs(10);
 
 /// An upper bound for the congestion window.
 #[derive(Clone)]
@@ -19,7 +19,8 @@ pub(crate) struct QueueLimit {
     bytes: u64,
     /// The round-trip time without a queue.
     base_rtt: Duration,
-    /// Since when the delay has lasted despite the minimum window, and the shortest round trip since then.
+    /// Set while a delay persists although the window is at its minimum. Holds the time at which this state began, and
+    /// the shortest round-trip time since then.
     delayed: Option<(Duration, Duration)>,
 }
 
@@ -42,7 +43,8 @@ impl QueueLimit {
         self.bytes
     }
 
-    /// Halves the limit in each delayed round trip, and doubles it in the others. `window` is the current window.
+    /// Adjusts the limit for one acknowledgment. Over one round trip, the limit halves if the queuing delay is too
+    /// long, and doubles otherwise. `window` is the current congestion window.
     pub fn update(&mut self, ack: &Acknowledgment, window: u64) {
         self.base_rtt = self.base_rtt.min(ack.rtt);
         if ack.rtt - self.base_rtt <= QUEUE_DELAY_MAX {
@@ -54,7 +56,7 @@ impl QueueLimit {
         if self.bytes == WINDOW_MIN {
             let (since, shortest) = self.delayed.get_or_insert((ack.time, ack.rtt));
             *shortest = ack.rtt.min(*shortest);
-            if ack.time.saturating_sub(*since) >= FOREIGN_DELAY_DURATION {
+            if ack.time.saturating_sub(*since) >= EXTERNAL_DELAY_DETECTION_TIME {
                 self.base_rtt = *shortest;
             }
         }
@@ -80,7 +82,8 @@ mod tests {
             Path { limit: QueueLimit::new(), window: WINDOW_MIN, time: Duration::ZERO }
         }
 
-        /// Sends for a minute. Returns the longest round trip, and the bytes per second in the last one.
+        /// Sends for a minute. Returns the longest round-trip time, and the rate of the last round trip in bytes per
+        /// second.
         fn send(&mut self, bytes_per_second: u64, latency: Duration) -> (Duration, u64) {
             let (end, mut longest, mut rate) = (self.time + Duration::from_secs(60), Duration::ZERO, 0);
             while self.time < end {
@@ -99,13 +102,13 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_path_without_loss_is_filled_but_its_queue_stays_short() {
+    fn a_slow_lossless_path_reaches_full_throughput_without_a_long_queue() {
         let (longest, rate) = Path::new().send(125_000, Duration::from_millis(50));
         assert!(longest < Duration::from_millis(1_200) && rate >= 120_000, "{longest:?} {rate}");
     }
 
     #[test]
-    fn the_rate_recovers_after_a_change_to_a_route_with_more_latency() {
+    fn throughput_recovers_after_the_route_latency_increases() {
         let mut path = Path::new();
         path.send(1_000_000, Duration::from_millis(20));
         assert!(path.send(1_000_000, Duration::from_millis(700)).1 >= 600_000);

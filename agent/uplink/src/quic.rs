@@ -28,9 +28,9 @@ use crate::{ConnectError, EndpointError, tunnel};
 /// The timeout of an incoming handshake. Without it, a stalled handshake would last for the idle timeout of 15 minutes.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The number of open connections beyond which new ones use [`Config::compact_server`]. That costs some CPU time in
-/// fast transfers. It saves 3 KiB of resident memory for each idle site of a large hub, and up to 12 KiB for each site
-/// that has received a large message.
+/// Once this many connections are open, new connections use [`Config::compact_server`]. That configuration costs some
+/// CPU time in fast transfers, but saves 3 KiB of resident memory for each idle site of a large hub, and up to 12 KiB
+/// for each site that has received a large message.
 pub(crate) const BATCHING_CONNECTIONS_MAX: usize = 256;
 
 /// Accepts and opens WAN connections.
@@ -110,7 +110,8 @@ impl QuicEndpoint {
         self.tcp_listeners.shutdown().await;
     }
 
-    /// Waits until all UDP connections are closed, and the other sides have had time to learn of it.
+    /// Waits until all UDP connections are closed, and the remote sides have had time to receive the close
+    /// notification.
     pub async fn wait_until_idle(&self) {
         self.endpoint.wait_idle().await;
     }

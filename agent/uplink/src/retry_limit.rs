@@ -1,8 +1,9 @@
-//! Keeps a server from exchanging packets with an abandoned connection attempt.
+//! Prevents a server from repeatedly responding to a connection attempt that the client has abandoned.
 //!
-//! A client that has given up answers each packet with a close, in an Initial packet of 1,200 bytes. The server cannot
-//! tell that packet from a new attempt, and answers with a Retry packet. Without a limit, the two would continue once
-//! per round trip for up to 10 seconds. One unanswered packet ends the exchange.
+//! A client that has abandoned its attempt answers each packet with a close frame, in an Initial packet of 1,200 bytes.
+//! The server cannot distinguish that packet from a new attempt, and answers with a Retry packet. Without a limit,
+//! client and server would repeat this exchange once per round trip for up to 10 seconds. The exchange ends as soon as
+//! one packet goes unanswered.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -15,22 +16,22 @@ use tokio::time::Instant;
 /// Initial packet after a second at the earliest.
 const RETRY_INTERVAL_MIN: Duration = Duration::from_millis(750);
 
-/// The maximum number of remembered attempts. A forgotten attempt gets another Retry packet.
-const ATTEMPTS_MAX: usize = 256;
+/// The maximum number of recorded attempts. An attempt that has been evicted can get another Retry packet.
+const RECORDED_ATTEMPTS_MAX: usize = 256;
 
-/// The attempts that were sent a Retry packet recently, oldest first.
+/// The attempts for which the server recently sent a Retry packet, oldest first.
 #[derive(Default)]
 pub(crate) struct RetryLimit(VecDeque<(Instant, (SocketAddr, ConnectionId))>);
 
 impl RetryLimit {
-    /// Returns whether an attempt may be sent a Retry packet now, and if so, records that packet.
+    /// Returns whether the server may send a Retry packet for `attempt` now. If so, records the packet as sent.
     pub fn try_acquire(&mut self, now: Instant, attempt: (SocketAddr, ConnectionId)) -> bool {
         let expired = self.0.partition_point(|(sent, _)| *sent + RETRY_INTERVAL_MIN <= now);
         self.0.drain(..expired);
         if self.0.iter().any(|(_, known)| *known == attempt) {
             return false;
         }
-        if self.0.len() == ATTEMPTS_MAX {
+        if self.0.len() == RECORDED_ATTEMPTS_MAX {
             self.0.pop_front();
         }
         self.0.push_back((now, attempt));
@@ -47,7 +48,7 @@ mod tests {
     }
 
     #[test]
-    fn an_attempt_gets_a_second_retry_packet_only_after_a_retransmission_timeout() {
+    fn a_retry_packet_is_sent_again_only_after_a_retransmission_timeout() {
         let (mut limit, start) = (RetryLimit::default(), Instant::now());
         let allowed = [(0, 1), (50, 1), (50, 2), (999, 1)]
             .map(|(ms, id)| limit.try_acquire(start + Duration::from_millis(ms), attempt(id)));
@@ -55,9 +56,9 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_of_attempts_is_answered_in_bounded_memory() {
+    fn memory_stays_bounded_during_a_flood_of_connection_attempts() {
         let (mut limit, now) = (RetryLimit::default(), Instant::now());
         assert!((0..1_000).all(|id| limit.try_acquire(now, attempt(id))));
-        assert_eq!(limit.0.len(), ATTEMPTS_MAX);
+        assert_eq!(limit.0.len(), RECORDED_ATTEMPTS_MAX);
     }
 }

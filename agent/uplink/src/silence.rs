@@ -1,5 +1,5 @@
-//! Detects a dead hub server sooner than QUIC's idle timer, which is slow because the first unanswered keepalive
-//! restarts it.
+//! Detects a dead hub server sooner than QUIC's idle timer does. That timer is slow, because it restarts when the first
+//! unanswered keepalive is sent.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -17,12 +17,12 @@ const KEEPALIVE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 impl Uplink {
-    /// Looks for another hub server whenever a keepalive goes unanswered, by the rules of [`Failover`]. Once the site
-    /// must move, closes this connection and returns the result of `search`.
+    /// Searches for another hub server whenever a keepalive goes unanswered, following the rules of [`Failover`]. When
+    /// those rules require the site to switch servers, closes this connection and returns the result of `search`.
     ///
-    /// `keep_alive` is the interval that the connection was dialed with. `search` gets the number of earlier searches,
-    /// and returns a connection to an authenticated server, on which nothing has been sent yet.
-    pub async fn move_when_silent<T, F>(&self, keep_alive: Duration, search: impl Fn(usize) -> F) -> (Uplink, T)
+    /// `keep_alive` is the keepalive interval that the connection was dialed with. `search` receives the number of
+    /// earlier searches, and returns an unused connection to an authenticated server.
+    pub async fn fail_over_when_silent<T, F>(&self, keep_alive: Duration, search: impl Fn(usize) -> F) -> (Uplink, T)
     where
         F: Future<Output = Option<(Uplink, T)>>,
     {

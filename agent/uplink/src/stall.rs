@@ -1,4 +1,4 @@
-//! Detects a path that carries the TLS handshake and nothing after it.
+//! Detects a network path that delivers the TLS handshake but drops all later packets.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use crate::{Transport, Uplink};
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long all probes may stay unacknowledged. A slow path gets more time.
+/// How long the other side may go without acknowledging any probe. A slow path gets more time.
 const SILENCE_MAX: Duration = Duration::from_secs(6);
 
 /// The other side stopped acknowledging packets right after the TLS handshake.
@@ -20,8 +20,9 @@ const SILENCE_MAX: Duration = Duration::from_secs(6);
 pub struct Stalled(pub Transport);
 
 impl Uplink {
-    /// Runs the first exchange of a new connection. A server that is only slow to respond still acknowledges packets,
-    /// so the exchange needs a timeout of its own. An exchange that takes less than a second causes no extra traffic.
+    /// Runs the first exchange of a new connection, and fails if the remote side stops acknowledging packets. The
+    /// caller must still apply a timeout to `exchange`, because a server that is merely slow to respond keeps
+    /// acknowledging packets. An exchange that takes less than a second causes no extra traffic.
     ///
     /// # Errors
     /// The other side acknowledges nothing. The connection is then closed.
@@ -37,7 +38,8 @@ impl Uplink {
         }
     }
 
-    /// Tests a newly dialed connection that will carry no request. The other side's application notices nothing.
+    /// Tests the network path of a newly dialed connection without sending a request. The test is invisible to the
+    /// remote application.
     ///
     /// # Errors
     /// The other side acknowledges nothing after the handshake, or the connection has ended.
@@ -48,7 +50,7 @@ impl Uplink {
 
     async fn probe_until_silent(&self) {
         let (mut received, mut silence) = (self.acknowledgments_received(), Duration::ZERO);
-        // An exchange on a closed connection ends with a more precise error.
+        // Do not report a closed connection as stalled, because the exchange then fails with a more precise error.
         while self.has_ended() || silence < self.extend_for_slow_path(SILENCE_MAX) {
             sleep(PROBE_INTERVAL).await;
             let before = std::mem::replace(&mut received, self.acknowledgments_received());

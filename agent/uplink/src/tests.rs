@@ -119,7 +119,7 @@ async fn one_port_accepts_both_sites_and_wan_pool_members() {
 }
 
 #[tokio::test]
-async fn a_server_with_many_connections_sends_single_packets_on_further_ones() {
+async fn a_new_connection_does_not_batch_packets_if_many_connections_are_open() {
     let (hub, address) = start_hub(&[]).await;
     let (dialer, mut open) = (start_endpoint(&[]).dialer(), Vec::new());
     for _ in 0..=BATCHING_CONNECTIONS_MAX {
@@ -134,7 +134,7 @@ async fn a_server_with_many_connections_sends_single_packets_on_further_ones() {
 }
 
 #[tokio::test]
-async fn a_working_path_passes_its_test_on_both_transports() {
+async fn the_path_test_succeeds_on_both_transports() {
     for transport in TRANSPORTS {
         let (site, _hub) = connected_pair(transport).await;
         assert_eq!(site.test_path().await, Ok(()));
@@ -168,13 +168,14 @@ async fn send_on_new_tunnel(uplink: &Uplink, bytes: usize) -> Box<dyn agent_runt
     stream
 }
 
-/// Queues data on 1,000 tunnels, and then 100 KB on one more stream. Returns the share of the tunnels' data that arrives
-/// before the end of that stream, in percent.
+/// Queues data on 1,000 tunnels, and then 100 KB on one more stream. Returns the percentage of the tunnels' data that
+/// has arrived by the time the hub has read those 100 KB.
 async fn percent_sent_before_newest_stream(transport: Transport, bytes_each: usize, is_tunnel: bool) -> u64 {
     const TUNNELS: usize = 1_000;
     let ((site, hub), mut streams, mut newest_data) = (connected_pair(transport).await, Vec::new(), vec![0; 100_000]);
     hub.set_stream_limit(2 * TUNNELS as u32);
-    // The hub's own tunnels enlarge its receive window. The echo delivers the new limits.
+    // Let the hub open tunnels too, because tunnels enlarge the hub's receive window. The echo below ensures that the
+    // site has received the new limits.
     site.set_stream_limit(2 * TUNNELS as u32);
     for _ in 0..64 {
         streams.push(send_on_new_tunnel(&hub, 0).await);
@@ -193,7 +194,7 @@ async fn percent_sent_before_newest_stream(transport: Transport, bytes_each: usi
 }
 
 #[tokio::test]
-async fn a_new_page_overtakes_the_downloads_of_earlier_visitors() {
+async fn a_new_page_sized_transfer_overtakes_earlier_downloads() {
     for transport in TRANSPORTS {
         let percent = percent_sent_before_newest_stream(transport, 20_000, true).await;
         assert!(percent < 50, "{percent}");
@@ -201,7 +202,7 @@ async fn a_new_page_overtakes_the_downloads_of_earlier_visitors() {
 }
 
 #[tokio::test]
-async fn a_long_management_message_overtakes_a_crowd_of_new_tunnels() {
+async fn a_long_management_message_overtakes_the_data_of_many_new_tunnels() {
     for transport in TRANSPORTS {
         let percent = percent_sent_before_newest_stream(transport, 8_000, false).await;
         assert!(percent < 50, "{percent}");
@@ -227,7 +228,7 @@ async fn the_hub_limits_the_open_streams_and_unread_bytes_of_a_site() {
 }
 
 #[tokio::test]
-async fn closing_a_connection_sends_the_reason_to_the_peer_and_fails_its_stream_reads() {
+async fn closing_a_connection_notifies_the_peer_of_the_reason_and_makes_reads_fail() {
     for transport in TRANSPORTS {
         let (site, hub) = connected_pair(transport).await;
         echo(&site, &hub, 1).await;
@@ -253,7 +254,8 @@ async fn a_site_falls_back_to_tcp_after_only_a_few_unanswered_udp_packets() {
     echo(&site, &hub, 1).await;
     silent.set_nonblocking(true).unwrap();
     let packets = std::iter::from_fn(|| silent.recv(&mut [0; 1500]).ok()).count();
-    // Each of the two attempts sends two packets, plus retransmissions if the machine stalls at a deadline.
+    // Each of the two UDP attempts sends two packets. If the test machine stalls at a deadline, an attempt also sends
+    // retransmissions.
     assert!((2..=8).contains(&packets), "{packets}");
 }
 
@@ -299,7 +301,7 @@ async fn a_hub_stops_answering_an_abandoned_quic_attempt() {
     let (hub, relay) = (start_endpoint(&[]), UdpSocket::bind(ANY_PORT).await.unwrap());
     let (server, dialer) = (hub.local_address().unwrap(), start_endpoint(&[]).dialer());
     let mut packet = [0; 1500];
-    // Lose the first packet, and abandon the attempt.
+    // Drop the client's first packet at the relay, and then abandon the attempt.
     let client = tokio::select! {
         biased;
         received = relay.recv_from(&mut packet) => received.unwrap().1,
@@ -321,7 +323,7 @@ async fn a_hub_stops_answering_an_abandoned_quic_attempt() {
     };
     tokio::select! {
         biased;
-        // The hub responds again if the machine stalls after a response.
+        // Allow a second response, which the hub sends if the machine stalls after the first response.
         responses = count_responses => assert!(responses <= 2, "{responses}"),
         _ = hub.next() => panic!("the attempt was abandoned"),
     }
@@ -353,7 +355,7 @@ async fn dropping_a_connection_closes_its_tunnel() {
 }
 
 #[tokio::test]
-async fn proxy_failures_are_explained() {
+async fn a_proxy_error_includes_the_cause() {
     let (_hub, address) = start_hub(&[]).await;
     let target = agent_tls::HostPort::parse("hub.invalid", 443).unwrap();
     for (response, expected) in [

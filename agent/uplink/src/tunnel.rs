@@ -38,8 +38,8 @@ const PACKET_BYTES_MAX: u16 = 1_200;
 /// The capacity of the packet queue in each direction. This many packets fill one TLS record.
 const PACKET_QUEUE_CAPACITY: usize = 13;
 
-/// The delay between the end of one connection (TCP or QUIC) and closing the other. It allows a close reason in flight
-/// to be delivered.
+/// When either the TCP or the QUIC connection ends, the other connection is closed after this delay. The delay allows a
+/// close reason that is in flight to be delivered.
 const CLOSE_LINGER_TIME: Duration = Duration::from_millis(250);
 
 /// Performs the outer TLS handshake and the inner QUIC handshake as the dialing side.

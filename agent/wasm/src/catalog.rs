@@ -1,6 +1,6 @@
 //! The host side of the `catalog` interface in `wit/render.wit`, through which renderers read data.
 //!
-//! Each read is recorded before it starts, so failed reads are tracked too.
+//! Each read is recorded as a dependency before the read starts, so that failed reads are tracked too.
 
 use std::pin::Pin;
 
@@ -14,8 +14,8 @@ pub type CatalogFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T, CatalogFai
 /// The data source of renderers. An empty `datacenter` means the local datacenter. The host bounds the run time and the
 /// guest's memory; the implementation must bound its own resources.
 pub trait Catalog: Send + Sync {
-    /// Returns the instances of a service, sorted by node and ID. Filters by `tag` unless it is empty, and to passing
-    /// instances if `passing` is set.
+    /// Returns the instances of a service, sorted by node and ID. If `tag` is not empty, returns only instances with
+    /// that tag. If `passing` is set, returns only passing instances.
     fn instances<'a>(
         &'a self,
         service: &'a str,

@@ -1,9 +1,9 @@
 //! The checksum of a precompiled file. Without a checksum, wasmtime would execute damaged code, which crashes the
 //! agent.
 //!
-//! The file is wasmtime's ELF image followed by the image's SHA-256. lictor 0.7 ignores the checksum, and the files
-//! that it compiles have no checksum. The ELF header shows whether a checksum follows, because the section table is the
-//! last part of the image.
+//! The file is wasmtime's ELF image followed by the image's SHA-256. lictor 0.7 ignores the checksum, and writes none
+//! when it compiles a file. To detect whether a file has a checksum, this module computes the image's size from the ELF
+//! header: the image ends with its section table.
 
 use ring::digest::{SHA256, digest};
 

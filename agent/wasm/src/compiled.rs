@@ -5,10 +5,10 @@
 //!
 //! - [`load_freshly_compiled_code`] takes the compiler's output directly from memory.
 //! - [`Cache::load`] takes `<directory>/<digest>-<engine>.cwasm`, which ends with an HMAC-SHA256 of its name and
-//!   content. The key is in the same directory, readable only by this user. The MAC is verified and the code is mapped
-//!   through the same open file, so a substituted file is never mapped. If it cannot be mapped, the same file is read.
-//!   Files are replaced by renaming, never written in place. An attacker who can modify this user's open files can
-//!   already trace the process.
+//!   content. The key is in the same directory, readable only by this user. The loader opens the file once, and uses
+//!   that descriptor both to verify the MAC and to map the code, so a substituted file is never mapped. If mapping
+//!   fails, the loader reads the code from the same descriptor. Files are replaced by renaming, never written in place.
+//!   An attacker who can modify this user's open files can already trace the process.
 //! - [`load_trusted_code`] takes code that the operator trusts; see [`crate::Host::load_trusted`].
 
 #![allow(unsafe_code)]
@@ -30,7 +30,8 @@ use std::path::{Path, PathBuf};
 use wasmtime::Engine;
 use wasmtime::component::Component;
 
-/// The maximum number of cache entries that no loaded plugin uses. Beyond this limit, the oldest are removed.
+/// The maximum number of unused cache entries. An entry is unused if no loaded plugin needs it. Beyond this limit, the
+/// oldest unused entries are removed.
 const UNUSED_ENTRIES_MAX: usize = 64;
 /// The size of a MAC and of the MAC key, in bytes.
 const MAC_BYTES: usize = 32;
@@ -125,7 +126,7 @@ impl Cache {
         // SAFETY: the MAC proves that this program wrote this open file, and the file is mapped through its descriptor.
         // See the module documentation.
         let code = unsafe { Component::deserialize_file(engine, same) }.or_else(|_| {
-            // The file system is mounted `noexec`, or `/proc` is missing.
+            // Read the file instead. Mapping fails if the file system is mounted `noexec`, or if `/proc` is missing.
             let mut bytes = Vec::new();
             file.rewind().and_then(|()| file.read_to_end(&mut bytes))?;
             // SAFETY: these bytes come from the same open file.
@@ -146,7 +147,7 @@ impl Cache {
         match renamed {
             Ok(()) => File::open(&self.folder)?.sync_all(),
             Err(error) => {
-                // The file may not exist. Report the original error.
+                // Ignore a failure to remove the temporary file, which may not exist. Report the original error.
                 let _ = fs::remove_file(&temporary);
                 Err(error)
             }
@@ -172,12 +173,12 @@ impl Cache {
             if !make {
                 return Err(io::Error::other("the key that authenticates cached plugin code is missing or damaged"));
             }
-            // Remove the key file only if it existed when it was read above. A file that has appeared since then holds
-            // another process's new key, which this process uses too.
+            // Remove the key file only if it existed at the time of the read above. If the file has appeared since
+            // then, it holds a key that another process has just created, and this process uses that key too.
             if was_there {
                 let _ = fs::remove_file(&path);
             }
-            bytes = new_key(&path)?;
+            bytes = create_mac_key_file(&path)?;
         }
         Ok(hmac::Key::new(hmac::HMAC_SHA256, &bytes))
     }
@@ -277,7 +278,7 @@ fn write_private_file(path: &Path, parts: &[&[u8]]) -> io::Result<()> {
 }
 
 /// Creates a new key, which invalidates all existing entries.
-fn new_key(path: &Path) -> io::Result<Vec<u8>> {
+fn create_mac_key_file(path: &Path) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; MAC_BYTES];
     let random = ring::rand::SystemRandom::new();
     ring::rand::SecureRandom::fill(&random, &mut bytes)
@@ -309,6 +310,7 @@ fn check_mac(key: &hmac::Key, name: &str, file: &mut File) -> io::Result<()> {
     }
     let mut stored = [0; MAC_BYTES];
     file.read_exact(&mut stored)?;
-    // Compare the MACs of the two tags, so that the comparison takes constant time.
+    // Instead of comparing the computed and the stored tag directly, compare a MAC of each tag, so that the comparison
+    // takes constant time.
     hmac::verify(key, mac.sign().as_ref(), hmac::sign(key, &stored).as_ref()).map_err(|_| damaged())
 }

@@ -23,7 +23,7 @@ pub struct Description {
     pub wants: RequestedGrants,
 }
 
-/// The permissions that a plugin requests, as text for the operator. At most 64 lines of each kind.
+/// The permissions that a plugin requests, as text for the operator. Each list has at most 64 lines.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RequestedGrants {
     /// Network destinations, in `allow.network` syntax or as free text.

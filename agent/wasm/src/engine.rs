@@ -1,7 +1,8 @@
 //! The wasmtime engine configuration and its epoch thread.
 //!
-//! A host's runs share one engine for native code. A second engine for Pulley bytecode is created when a portable
-//! plugin is loaded. While guests run, the epoch advances every [`TICK`], which interrupts a guest in a busy loop.
+//! All native-code runs of a host share one engine. A second engine for Pulley bytecode is created when a portable
+//! plugin is loaded. While guests run, the epoch advances every [`EPOCH_TICK_INTERVAL`], which interrupts a guest in a
+//! busy loop.
 
 use parking_lot::Mutex;
 use rustix::io::Errno;
@@ -16,10 +17,10 @@ use std::time::Duration;
 use wasmtime::{Config, Engine, EngineWeak};
 
 /// The epoch interval. It bounds how long a guest can hold a thread and how late a CPU limit is enforced.
-const TICK: Duration = Duration::from_millis(10);
+const EPOCH_TICK_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The stack size of a guest. wasmtime's default of 512 KiB runs CPython and SpiderMonkey, but leaves little for deep
-/// recursion in scripts. Only pages that are touched use memory.
+/// The stack size of a guest. wasmtime's default of 512 KiB is enough for CPython and SpiderMonkey, but leaves little
+/// space for deep recursion in scripts. Stack pages use memory only once they are touched.
 const GUEST_STACK_BYTES: usize = 1 << 20;
 
 /// The additional stack space for host functions, which run on the guest's stack.
@@ -32,8 +33,8 @@ const PORTABLE_TARGET: &str = "pulley64";
 /// configuration fails to load.
 ///
 /// Linear memories reserve no extra address space and have no guard pages, so that thousands of instances work on hosts
-/// with strict overcommit. The resulting bounds checks cost less than the page tables saved. Backtraces are never
-/// symbolized.
+/// with strict overcommit. This requires explicit bounds checks, but they cost less than the additional page tables
+/// would. Backtraces are never symbolized.
 pub(crate) fn config(target: Option<&str>) -> wasmtime::Result<Config> {
     let mut config = Config::new();
     config
@@ -110,7 +111,7 @@ impl Ticker {
     pub(crate) fn enter(&self) -> ActiveGuest<'_> {
         let mut running = self.0.running.lock();
         if *running == 0 {
-            self.0.set_timer_interval(Some(TICK));
+            self.0.set_timer_interval(Some(EPOCH_TICK_INTERVAL));
         }
         *running += 1;
         ActiveGuest(&self.0)
@@ -152,8 +153,8 @@ impl TickerState {
         while !self.ended.load(Ordering::SeqCst) {
             match rustix::io::read(&self.timer, &mut passed) {
                 Ok(_) => {}
-                // Retry after a signal. Other errors should be impossible, and the limits of a guest are still checked
-                // when it is polled.
+                // Retry if a signal interrupted the read. Other errors should be impossible. If such an error does end
+                // this thread, a guest's limits are still checked whenever the guest is polled.
                 Err(Errno::INTR) => continue,
                 Err(_) => return,
             }

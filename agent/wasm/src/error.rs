@@ -20,7 +20,7 @@ pub enum LoadError {
     /// The file exceeds this size limit, in bytes.
     #[error("the file exceeds the plugin size limit of {}", crate::failure::format_size(*.0))]
     TooLarge(u64),
-    /// The component's exports, listed here, match no supported world.
+    /// The component's exports match no supported world. Holds the list of exports.
     #[error(
         "a plugin must export lictor:plugin/about and a check, notifier, discoverer or renderer. A renderer cannot \
          be combined with the other kinds. This plugin exports {}",

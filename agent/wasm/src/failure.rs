@@ -31,10 +31,11 @@ pub enum FailureKind {
     /// The run exceeded this wall time limit.
     #[error("the plugin did not finish within {}; raise limits.wall", format_duration(*.0))]
     TimedOut(Duration),
-    /// The run requested more than this memory limit, in bytes, and did not recover from the failed allocation.
+    /// The run requested more memory than its limit allows, and did not recover from the failed allocation. Holds the
+    /// limit, in bytes.
     #[error("the plugin requested more than its {} of memory; raise limits.memory", format_size(*.0))]
     OutOfMemory(u64),
-    /// The run by itself needs more memory than the limit that all plugins share. Holds that limit, in bytes.
+    /// This run by itself needs more memory than all plugins together may use. Holds that shared limit, in bytes.
     #[error("the plugin needs more than the shared memory limit of {}; raise plugin_memory_max", format_size(*.0))]
     HostOutOfMemory(u64),
     /// Other runs held the memory that this run needed. The host retries the run, so callers never see this failure.
@@ -68,7 +69,7 @@ fn denials_suffix(denied: &[String]) -> String {
 }
 
 impl Failure {
-    /// Creates a failure, keeping only the denials that its message does not already mention.
+    /// Creates a failure. Omits any denial that the failure's message already mentions.
     pub(crate) fn with_denials(kind: FailureKind, denied: &[String]) -> Failure {
         let text = kind.to_string();
         Failure { kind, denied: denied.iter().filter(|clause| !text.contains(*clause)).cloned().collect() }
@@ -144,9 +145,9 @@ impl Denials {
         self.lock().budget
     }
 
-    /// Returns two flags: whether an allocation exceeded the run's own memory limit, and whether one exceeded the
-    /// host's shared budget.
-    pub(crate) fn memory_denials(&self) -> (bool, bool) {
+    /// Returns two flags: whether an allocation exceeded the run's own memory limit, and whether an allocation exceeded
+    /// the host's shared budget.
+    pub(crate) fn memory_limit_and_budget_exceeded(&self) -> (bool, bool) {
         let denied = self.lock();
         (denied.memory_limit, denied.memory_budget)
     }

@@ -44,17 +44,17 @@ pub struct Grants {
     pub state: bool,
     /// Whether HTTPS requests go through the agent's `HTTPS_PROXY`.
     pub proxy: bool,
-    /// The files that every check may name in its TLS settings. The plugin itself cannot read them.
+    /// The files that any check is allowed to reference in its TLS settings. The plugin itself cannot read these files.
     pub tls_files: Vec<PathBuf>,
-    /// The TLS settings of one run. The caller has authorized the files that they name.
+    /// The TLS settings of one run. The caller has already authorized the files named in these settings.
     pub tls: Option<Arc<PluginTls>>,
     /// The ports of this host to which the plugin must not connect, even if a grant covers them.
     pub closed_ports: Vec<u16>,
 }
 
 impl Grants {
-    /// Returns the first `allow` key that grants more than `limit` does. A path is covered only if `limit` lists that
-    /// exact path, because a symlink under an allowed directory could point outside the directory.
+    /// Returns the first `allow` key that grants more than `limit` does. A path counts as within `limit` only if
+    /// `limit` lists that exact path, because a symlink under an allowed directory could point outside the directory.
     pub fn first_key_exceeding(&self, limit: &Grants) -> Option<&'static str> {
         fn are_all_covered<T>(wanted: &[T], limit: &[T], covers: impl Fn(&T, &T) -> bool) -> bool {
             wanted.iter().all(|wanted| limit.iter().any(|limit| covers(limit, wanted)))
@@ -105,7 +105,8 @@ impl Grants {
         }
     }
 
-    /// Whether the run has pins, a CA or a client certificate, which a connection without TLS would ignore.
+    /// Whether the run has TLS pins, a CA or a client certificate. A connection without TLS would ignore these
+    /// settings.
     pub(crate) fn requires_tls(&self) -> bool {
         self.tls.as_ref().is_some_and(|tls| tls.needs_plugin())
     }
@@ -120,7 +121,7 @@ impl Grants {
         self.network.iter().any(|grant| grant.allows(to))
     }
 
-    /// Whether `allow.network` grants `to` as an address of the canonical `name`.
+    /// Whether `allow.network` grants the address `to`, which was resolved from the canonical host name `name`.
     pub(crate) fn network_allows_resolved(&self, name: &str, to: SocketAddr) -> bool {
         self.network.iter().any(|grant| grant.allows_resolved(name, to))
     }
@@ -138,7 +139,7 @@ impl Grants {
 
     /// Returns whether this URL may be requested. The scheme, host and port must match a grant, and the path must be
     /// under that grant's path.
-    pub(crate) fn url_allows(&self, scheme: &str, host: &str, port: u16, path: &str) -> bool {
+    pub(crate) fn allows_url(&self, scheme: &str, host: &str, port: u16, path: &str) -> bool {
         self.urls.iter().any(|grant| grant.allows(scheme, host, port, path))
     }
 }

@@ -1,5 +1,5 @@
-//! Components that are compressed with gzip. A component that contains an interpreter, such as CPython, fits into the
-//! servers' plugin store only in this form.
+//! Support for gzip-compressed components. A component that contains an interpreter, such as CPython, fits into the
+//! servers' plugin store only if it is compressed.
 
 use std::borrow::Cow;
 use std::io::Read;

@@ -1,4 +1,4 @@
-//! The plugin host: the engine, linker, memory budget and code cache that a process shares.
+//! The plugin host: the engine, linker, memory budget and code cache that all plugins in a process share.
 
 use crate::checksum;
 use crate::compiled::{self, Cache};
@@ -51,7 +51,7 @@ pub(crate) struct HostState {
     pub(crate) settings: HostSettings,
     pub(crate) budget: Arc<Budget>,
     pub(crate) ticker: Ticker,
-    /// The configured TLS settings without ALPN, because requests use HTTP/1.1.
+    /// The configured TLS settings, with ALPN removed because requests always use HTTP/1.1.
     pub(crate) tls: Arc<rustls::ClientConfig>,
     pub(crate) responder: OnceLock<Arc<dyn HttpResponder>>,
     /// The proxy from the environment, for plugins with `allow.proxy`.
@@ -125,15 +125,15 @@ impl Host {
         Ok(Host { shared: Arc::new(shared) })
     }
 
-    /// Passes the HTTP requests of all later runs to `responder` instead of sending them. They need no grant. Only the
-    /// first call has an effect.
-    pub fn answer_http_with(&self, responder: Arc<dyn HttpResponder>) {
+    /// Passes the HTTP requests of all later runs to `responder` instead of sending them. These requests need no grant.
+    /// Only the first call of this function has an effect.
+    pub fn set_http_responder(&self, responder: Arc<dyn HttpResponder>) {
         self.shared.responder.get_or_init(|| responder);
     }
 
-    /// Loads a component (`.wasm` or `.wasm.gz`). Compiles it on a blocking thread or loads it from the cache, calls its `describe`
-    /// function without grants, and validates the description. Rejects precompiled files, because their origin is
-    /// unknown.
+    /// Loads a component (`.wasm` or `.wasm.gz`). Compiles it on a blocking thread or loads it from the cache, calls
+    /// its `describe` function without grants, and validates the description. Rejects precompiled files, because their
+    /// origin is unknown.
     pub async fn load(&self, component: Vec<u8>) -> Result<Plugin, LoadError> {
         load::check_component_header(&component)?;
         let (begun, (digest, template)) = self.load_code(component, HostState::load_component).await?;
@@ -161,7 +161,8 @@ impl Host {
         self.build_plugin(digest, engine, template, begun).await
     }
 
-    /// Runs `load` on a blocking thread, retrying while the system is out of memory. Also returns the start time.
+    /// Runs `load` on a blocking thread, retrying while the system is out of memory. Returns the time at which the
+    /// successful attempt started, the file's digest and the result of `load`.
     async fn load_code<T: Send + 'static>(
         &self,
         file: Vec<u8>,
@@ -225,7 +226,7 @@ impl Host {
         Ok(Plugin::new(self.shared.clone(), digest, engine, template, description, begun.elapsed()))
     }
 
-    /// Watches the number of runs that have waited for memory for more than a second.
+    /// Returns a watch channel with the number of runs that have waited for memory for more than a second.
     pub fn watch_delayed_runs(&self) -> watch::Receiver<usize> {
         self.shared.budget.queue.watch_delayed_jobs()
     }
@@ -294,7 +295,8 @@ impl HostState {
         Ok(machine)
     }
 
-    /// Marks a cache entry as used or unused, so that it stays cached while its plugin is loaded.
+    /// Marks a cache entry as used or unused. An entry is marked as used while its plugin is loaded, so that the entry
+    /// is not evicted.
     pub(crate) fn set_in_use(&self, digest: Digest, used: bool) {
         if let Some(cache) = &self.cache {
             cache.set_in_use(digest, used);
@@ -302,7 +304,8 @@ impl HostState {
     }
 }
 
-/// Compiles a component. Returns the file-backed code from `keep`, or the in-memory code if caching failed.
+/// Compiles a component and passes the code to `keep`, which caches it. Returns the file-backed code from `keep`, or
+/// the in-memory code if caching failed.
 #[cfg(feature = "compiler")]
 fn compile(
     engine: &Engine,

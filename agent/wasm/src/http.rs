@@ -62,7 +62,7 @@ impl WasiHttpHooks for Http {
         options: Option<RequestOptions>,
         _processed: ConnectionFuture,
     ) -> Box<dyn Future<Output = SendResult> + Send> {
-        // A tunnel through a granted server could reach any destination.
+        // Reject `CONNECT`, because a tunnel through a granted server could reach any destination.
         if request.method() == Method::CONNECT {
             return Box::new(std::future::ready(Err(Error::HttpRequestMethodInvalid)));
         }
@@ -109,10 +109,11 @@ impl Http {
             let shown = sanitize_line(host);
             let clause = format!("was not allowed to connect to {shown} {TLS_REQUIRED_REASON}: use an https URL");
             self.denials.add(|| clause.clone());
-            // Plugins explain `HttpRequestDenied` as a missing grant. Only this error code has a message.
+            // Return `InternalError`, the only error code that carries a message. With `HttpRequestDenied`, plugins
+            // would wrongly report a missing grant.
             return Err(Error::InternalError(Some(format!("the plugin {clause}"))));
         }
-        if authority.as_str().contains('@') || !self.grants.url_allows(scheme, host, port, uri.path()) {
+        if authority.as_str().contains('@') || !self.grants.allows_url(scheme, host, port, uri.path()) {
             let shown = sanitize_line(&format!("{scheme}://{host}:{port}{}", uri.path()));
             self.denials.add(|| format!("was not allowed to request {shown} because allow.urls does not grant it"));
             return Err(Error::HttpRequestDenied);
@@ -162,7 +163,8 @@ async fn exchange(
     let response = timeout(waits.first_byte, sender.send_request(request)).await;
     let response =
         response.map_err(|_| Error::ConnectionReadTimeout)?.map_err(|error| match TlsError::cause_of(&error) {
-            // With TLS 1.3, a server rejects a client certificate only after the client has finished the handshake.
+            // A TLS error can still occur here: with TLS 1.3, a server rejects a client certificate only after the
+            // client has finished the handshake.
             Some(cause) => to.report_tls_failure(cause, &denials),
             None if error.is_user() => error.into(),
             None => Error::HttpProtocolError,
@@ -174,8 +176,9 @@ async fn exchange(
     Ok((response, Box::new(async move { Ok(driver.await?) })))
 }
 
-/// Returns a client for embedded servers, some of which match header names by case or send malformed header lines. A
-/// connection carries only one request, so lenient parsing cannot affect another response.
+/// Returns a client that is compatible with the HTTP servers of embedded devices. Some of those servers treat header
+/// names as case-sensitive, or send malformed header lines. A connection carries only one request, so lenient parsing
+/// cannot affect another response.
 fn lenient_client() -> hyper::client::conn::http1::Builder {
     let mut client = hyper::client::conn::http1::Builder::new();
     client
@@ -205,7 +208,7 @@ async fn open_connection(
     let deadline = Instant::now() + wait;
     let connected = timeout_at(deadline, proxy::connect(to, grants, denials)).await;
     let connected = connected.unwrap_or(Err(Error::ConnectionTimeout));
-    let stream = connected.inspect_err(|error| proxy::report_if_unused(to, error, grants, denials))?;
+    let stream = connected.inspect_err(|error| proxy::report_if_proxy_unused(to, error, grants, denials))?;
     if !to.https {
         return Ok(stream);
     }
@@ -221,7 +224,7 @@ async fn resolve(lookup: &dyn Lookup, host: &str) -> Result<Vec<IpAddr>, Error> 
     }
 }
 
-/// Returns those of the destination's addresses that the plugin may connect to. Fails if there is none.
+/// Returns the destination's addresses that the plugin may connect to. Fails if there are none.
 fn allowed_addresses(
     to: &Destination,
     found: &[IpAddr],

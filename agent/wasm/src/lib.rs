@@ -1,7 +1,8 @@
-//! The plugin host. Runs checks, renderers, notifiers and discoverers: WASI 0.2 components of the worlds in `wit/`.
+//! The plugin host, which runs checks, renderers, notifiers and discoverers. These plugins are WASI 0.2 components that
+//! implement the worlds in `wit/`.
 //!
-//! [`Host`] owns the engine and loads a component as a [`Plugin`]. The caller supplies the configuration, the schedule and
-//! the catalog. Start with `host.rs`, then `run.rs`.
+//! [`Host`] owns the engine and loads a component as a [`Plugin`]. The caller supplies the configuration, the schedule
+//! and the catalog. Start with `host.rs`, then `run.rs`.
 //!
 //! # Sandbox
 //!
@@ -67,4 +68,4 @@ pub use plugin::{Plugin, World};
 pub use responder::HttpResponder;
 
 /// The maximum number of distinct queries that one render may make. Further queries fail with `invalid`.
-pub const READS_MAX: usize = 1024;
+pub const CATALOG_READS_MAX: usize = 1024;

@@ -18,7 +18,8 @@ pub struct Limits {
     pub memory_bytes: u64,
     /// The CPU time, excluding waits, enforced to within about 10 ms. Defaults to 100 ms; ranges from 1 ms to 1 minute.
     pub cpu: Duration,
-    /// The limit that replaces `cpu` for portable code, which is interpreted. Defaults to 2 s; has the range of `cpu`.
+    /// The CPU time limit that applies instead of `cpu` to portable code, which is interpreted. Defaults to 2 s, and
+    /// has the same range as `cpu`.
     pub portable_cpu: Duration,
     /// The wall time, including waits. Defaults to 10 s; ranges from 10 ms to 1 hour.
     pub wall: Duration,
@@ -47,7 +48,8 @@ impl Default for Limits {
 }
 
 impl Limits {
-    /// Checks that every limit is within its range. The error names the limit and its range. Runs do not check again.
+    /// Checks that every limit is within its range. The error names the limit and its range. This validation is not
+    /// repeated when a plugin runs.
     pub fn check(&self) -> Result<(), String> {
         let Limits { memory_bytes, cpu, portable_cpu, wall, output_bytes, files_bytes, sockets } = self;
         let within = |ok: bool, text: &str| if ok { Ok(()) } else { Err(text.to_owned()) };
@@ -65,7 +67,8 @@ impl Limits {
         within(*sockets <= 256, "limits.sockets must be at most 256")
     }
 
-    /// Returns these limits with the `cpu` that applies to the code of `engine`.
+    /// Returns a copy of these limits in which `cpu` is the limit for the kind of code (native or portable) that
+    /// `engine` runs.
     pub(crate) fn for_engine(&self, engine: &Engine) -> Limits {
         Limits { cpu: if engine.is_pulley() { self.portable_cpu } else { self.cpu }, ..self.clone() }
     }
@@ -153,7 +156,7 @@ impl Drop for MemoryMeter {
 
 impl ResourceLimiter for MemoryMeter {
     fn memory_growing(&mut self, current: usize, desired: usize, maximum: Option<usize>) -> wasmtime::Result<bool> {
-        // Growth beyond the module's own maximum always fails, so it must not be counted.
+        // Do not count growth beyond the module's own maximum, because such growth always fails.
         if maximum.is_some_and(|max| desired > max) {
             return Ok(false);
         }

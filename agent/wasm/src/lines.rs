@@ -1,4 +1,5 @@
-//! Forwards a run's log and output lines to the plugin log, bounded and without control characters.
+//! Forwards a run's log lines and output lines to the plugin log. Limits their number and length, and replaces control
+//! characters.
 
 use crate::log::{LogLevel, LogLine, PluginLog};
 use bytes::Bytes;
@@ -15,7 +16,7 @@ const LINES_MAX: u64 = 64;
 const LINE_BYTES_MAX: usize = 1024;
 /// The number of recent output lines kept to explain a guest's crash. It is enough for a traceback.
 const RECENT_LINES_MAX: usize = 32;
-/// The total size of those lines, in bytes. They must fit into a check's output.
+/// The maximum total size of the recent output lines, in bytes. The lines must fit into a check's output.
 const RECENT_BYTES_MAX: usize = 3 * LINE_BYTES_MAX;
 /// The maximum size of one write to standard output or error, in bytes.
 const WRITE_BYTES_MAX: usize = 64 << 10;
@@ -217,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn the_kept_output_is_bounded() {
+    fn the_buffer_of_recent_lines_is_bounded() {
         assert_eq!(recent_lines(&"a\n".repeat(100)).len(), RECENT_LINES_MAX);
         assert_eq!(recent_lines(&format!("{}\n", "a".repeat(5000)).repeat(100)).concat().len(), RECENT_BYTES_MAX);
     }

@@ -5,7 +5,7 @@ use crate::bindings::exports::lictor::plugin::{about, check, discoverer, notifie
 use crate::description::{self, Description};
 use crate::error::LoadError;
 use crate::host::{Host, HostState};
-use crate::run::{Run, RunParams, retry_until_memory_is_available, start_failure_report};
+use crate::run::{Run, RunParams, report_for_failed_start, retry_until_memory_is_available};
 use crate::state::RunState;
 use crate::{Failure, Grants, Limits, RunReport};
 use agent_core::digest::Digest;
@@ -75,7 +75,7 @@ pub(crate) fn link_component(
             .iter()
             .any(|name| name.strip_prefix(PLUGIN_PACKAGE_PREFIX).and_then(|n| n.split('@').next()) == Some(interface))
     };
-    // Only a renderer can import the catalog, and only the other kinds can import capabilities.
+    // Only a renderer can import the catalog, and only checks, notifiers and discoverers can import capabilities.
     let renders = has("renderer");
     if !has("about") || renders == (has("check") || has("notifier") || has("discoverer")) {
         return Err(LoadError::WrongWorld(exports));
@@ -96,7 +96,8 @@ pub(crate) fn link_component(
     })
 }
 
-/// Checks that a lictor interface has our major version and no newer minor version. See `wit/README.md`.
+/// Checks that a lictor interface has the same major version as `INTERFACE_VERSION`, and the same or an older minor
+/// version. See `wit/README.md`.
 fn check_interface_version(name: &str) -> Result<(), LoadError> {
     let Some((_, version)) = name.strip_prefix(PLUGIN_PACKAGE_PREFIX).and_then(|rest| rest.split_once('@')) else {
         return Ok(());
@@ -185,14 +186,15 @@ async fn run_describe(
     };
     let mut run = match Run::prepare(start).await {
         Ok(run) => run,
-        Err(failure) => return start_failure_report(failure),
+        Err(failure) => return report_for_failed_start(failure),
     };
     let clock = run.clock.clone();
     let ended = clock
         .run_within_limits(&shared.ticker, limits.wall, async {
             let store = &mut run.store;
             let instance = template.pre.instantiate_async(&mut *store).await?;
-            // Loading an export checks its type, so a mismatch is found now instead of in the first run.
+            // Load each export to check its type, so that a mismatch is found when the plugin is loaded instead of in
+            // its first run.
             template.check.as_ref().map(|export| export.load(&mut *store, &instance)).transpose()?;
             template.notifier.as_ref().map(|export| export.load(&mut *store, &instance)).transpose()?;
             template.repeater.as_ref().map(|export| export.load(&mut *store, &instance)).transpose()?;

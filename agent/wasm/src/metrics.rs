@@ -20,7 +20,7 @@ const ERRORS_MAX: usize = 4;
 pub(crate) fn validate(metrics: Vec<check::Metric>) -> (Vec<Metric>, Vec<String>) {
     let (count, mut valid, mut errors) = (metrics.len(), Vec::new(), Vec::new());
     for metric in metrics.into_iter().take(METRICS_MAX) {
-        match violation(&metric) {
+        match first_violated_rule(&metric) {
             None => valid.push(convert(metric)),
             Some(rule) => {
                 let name = &metric.name[..metric.name.floor_char_boundary(2 * NAME_BYTES_MAX)];
@@ -36,7 +36,7 @@ pub(crate) fn validate(metrics: Vec<check::Metric>) -> (Vec<Metric>, Vec<String>
 }
 
 /// Returns the first rule that a metric violates.
-fn violation(check::Metric { name, kind, value, labels }: &check::Metric) -> Option<String> {
+fn first_violated_rule(check::Metric { name, kind, value, labels }: &check::Metric) -> Option<String> {
     let is_repeated = |label: &String| labels.iter().filter(|(other, _)| other == label).count() > 1;
     Some(if !is_identifier(name, NAME_BYTES_MAX) {
         format!("a name must have 1 to {NAME_BYTES_MAX} characters of a-z, 0-9 and _")
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn each_violation_is_explained_and_leaves_the_other_metrics() {
+    fn an_invalid_metric_is_rejected_with_the_reason_and_valid_metrics_are_kept() {
         for (metric, explanation) in [
             (gauge("airTemp", &[]), "\"airTemp\" was not recorded: a name must have"),
             (check::Metric { value: f64::NAN, ..gauge("a", &[]) }, "its value is NaN"),
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn surplus_metrics_are_counted() {
+    fn excess_metrics_are_dropped_and_the_error_reports_the_total_count() {
         let (valid, errors) = validate(vec![gauge("a", &[]); 40]);
         assert_eq!((valid.len(), errors), (32, vec!["Only the first 32 of 40 metrics were recorded.".to_owned()]));
     }

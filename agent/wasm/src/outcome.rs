@@ -11,8 +11,8 @@ pub struct RunReport<T> {
     pub result: T,
     /// The resource usage, reported even if the run failed.
     pub usage: Usage,
-    /// The data that a renderer read, sorted and deduplicated, with at most [`crate::READS_MAX`] entries. Empty for
-    /// checks.
+    /// The data that a renderer read, sorted and deduplicated, with at most [`crate::CATALOG_READS_MAX`] entries. Empty
+    /// for checks.
     pub reads: Vec<crate::catalog::DataDependency>,
     /// Up to 8 denied operations, as clauses that follow "the plugin". A run can succeed despite denials.
     pub denied: Vec<String>,

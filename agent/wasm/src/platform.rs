@@ -31,7 +31,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_precompiled_file_for_the_current_engine_version_is_still_compatible() {
+    fn the_precompiled_fixture_is_compatible_with_the_current_engine() {
         let path = format!("{}/../../tests/cases/data/empty-{ENGINE}.cwasm", env!("CARGO_MANIFEST_DIR"));
         let file = std::fs::read(path).expect("a precompiled file exists for ENGINE: see tests/cases/data/README.md");
         assert_eq!(check_precompiled(&file), Ok(()), "the code format has changed: change ENGINE");

@@ -6,7 +6,7 @@ use crate::catalog::Catalog;
 use crate::description::Description;
 use crate::host::HostState;
 use crate::load::LinkedComponent;
-use crate::run::{Interruption, Run, RunParams, retry_until_memory_is_available, start_failure_report};
+use crate::run::{Interruption, Run, RunParams, report_for_failed_start, retry_until_memory_is_available};
 use crate::{
     CheckOutcome, Failure, FailureKind, File, Grants, Limits, RenderRequest, RunReport, discover, notify, results,
 };
@@ -169,7 +169,7 @@ impl Plugin {
         let repeat_once = || async move {
             let (mut run, key) = match self.prepare(World::Notifier, grants, limits, subject, config).await {
                 Ok(prepared) => prepared,
-                Err(failure) => return start_failure_report(failure),
+                Err(failure) => return report_for_failed_start(failure),
             };
             let ended = run.clock.clone().run_within_limits(&self.inner.shared.ticker, limits.wall, async {
                 let instance = self.inner.template.pre.instantiate_async(&mut run.store).await?;
@@ -220,11 +220,11 @@ impl Plugin {
         config: &str,
     ) -> RunReport<Result<CheckOutcome, Failure>> {
         let LinkedComponent { pre, check: Some(export), .. } = &self.inner.template else {
-            return start_failure_report(self.wrong_world_failure(World::HealthCheck));
+            return report_for_failed_start(self.wrong_world_failure(World::HealthCheck));
         };
         let (mut run, key) = match self.prepare(World::HealthCheck, grants, limits, subject, config).await {
             Ok(prepared) => prepared,
-            Err(failure) => return start_failure_report(failure),
+            Err(failure) => return report_for_failed_start(failure),
         };
         let ended = run.clock.clone().run_within_limits(&self.inner.shared.ticker, limits.wall, async {
             let instance = pre.instantiate_async(&mut run.store).await?;
@@ -244,11 +244,11 @@ impl Plugin {
         notification: &Notification,
     ) -> RunReport<Result<(), Failure>> {
         let LinkedComponent { pre, notifier: Some(export), .. } = &self.inner.template else {
-            return start_failure_report(self.wrong_world_failure(World::Notifier));
+            return report_for_failed_start(self.wrong_world_failure(World::Notifier));
         };
         let (mut run, key) = match self.prepare(World::Notifier, grants, limits, subject, config).await {
             Ok(prepared) => prepared,
-            Err(failure) => return start_failure_report(failure),
+            Err(failure) => return report_for_failed_start(failure),
         };
         let ended = run.clock.clone().run_within_limits(&self.inner.shared.ticker, limits.wall, async {
             let instance = pre.instantiate_async(&mut run.store).await?;
@@ -271,11 +271,11 @@ impl Plugin {
         config: &str,
     ) -> RunReport<Result<Vec<DiscoveredService>, Failure>> {
         let LinkedComponent { pre, discoverer: Some(export), .. } = &self.inner.template else {
-            return start_failure_report(self.wrong_world_failure(World::Discoverer));
+            return report_for_failed_start(self.wrong_world_failure(World::Discoverer));
         };
         let (mut run, key) = match self.prepare(World::Discoverer, grants, limits, subject, config).await {
             Ok(prepared) => prepared,
-            Err(failure) => return start_failure_report(failure),
+            Err(failure) => return report_for_failed_start(failure),
         };
         let ended = run.clock.clone().run_within_limits(&self.inner.shared.ticker, limits.wall, async {
             let instance = pre.instantiate_async(&mut run.store).await?;
@@ -295,11 +295,11 @@ impl Plugin {
         catalog: Arc<dyn Catalog>,
     ) -> RunReport<Result<Vec<File>, Failure>> {
         let LinkedComponent { pre, renderer: Some(export), .. } = &self.inner.template else {
-            return start_failure_report(self.wrong_world_failure(World::TemplateRenderer));
+            return report_for_failed_start(self.wrong_world_failure(World::TemplateRenderer));
         };
         let mut run = match Run::prepare(self.run_params(grants, limits, subject, Some(catalog))).await {
             Ok(run) => run,
-            Err(failure) => return start_failure_report(failure),
+            Err(failure) => return report_for_failed_start(failure),
         };
         let RenderRequest { config, template, node, datacenter } = request;
         let request = renderer::Request { config, template, node, datacenter };

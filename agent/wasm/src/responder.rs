@@ -10,7 +10,7 @@ use wasmtime_wasi_http::{Error, RequestOptions, WasiBody, WasiHttpHooks};
 /// The maximum size of a request body, in bytes.
 const BODY_BYTES_MAX: usize = 4 << 20;
 
-/// Takes the place of all HTTP servers. See [`crate::Host::answer_http_with`].
+/// Takes the place of all HTTP servers. See [`crate::Host::set_http_responder`].
 pub trait HttpResponder: Send + Sync {
     /// Returns the response to a request, or `None` to refuse the connection.
     fn respond(&self, request: &Request<Bytes>) -> Option<Response<Bytes>>;

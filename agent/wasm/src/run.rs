@@ -1,7 +1,7 @@
 //! One plugin run: a fresh store with the plugin's grants and its limits on CPU time, wall time and memory.
 //!
-//! CPU time is the thread's CPU time during each poll, so waiting and other tasks are not counted. The limit is checked
-//! at each epoch inside the guest and after each poll.
+//! A run's CPU time is the sum of the thread's CPU time over the run's polls, so waiting and other tasks are not
+//! counted. The limit is checked at each epoch tick while the guest executes, and after each poll.
 
 use crate::capability::Capabilities;
 use crate::catalog::Catalog;
@@ -133,11 +133,12 @@ impl Run {
         let state = store.into_data();
         let memory_bytes_peak = state.meter.peak();
         let reads = state.reads.iter().cloned().collect();
-        // Flushes the guest's unterminated output to the log and frees its memory.
+        // Dropping the state flushes the guest's unterminated output to the log, and frees the guest's memory.
         drop(state);
         let denied = denials.denial_messages();
         let kind = match ended {
-            // Discard the result even if the run succeeded, because the failed allocation may have affected it.
+            // If the run was starved of memory, discard the result even if the run succeeded, because the failed
+            // allocation may have affected the result.
             _ if denials.is_starved_of_memory() && denials.is_memory_denied_by_os() => Err(FailureKind::NoSystemMemory),
             _ if denials.is_starved_of_memory() => Err(FailureKind::Starved),
             Ok(Err(error)) if is_out_of_memory(&error) => Err(FailureKind::NoSystemMemory),
@@ -157,8 +158,8 @@ impl Run {
     }
 }
 
-/// Retries a run until it gets the memory that it needs. Each retry doubles the share of the memory budget that the run
-/// waits for. If the operating system denied the memory, each retry doubles the delay instead.
+/// Retries a run until it gets the memory that it needs. Each retry waits for a share of the memory budget that is
+/// twice as large as before. If the operating system denied the memory, the delay between retries doubles instead.
 pub(crate) async fn retry_until_memory_is_available<T, F>(
     shared: &HostState,
     run: impl Fn() -> F,
@@ -180,7 +181,7 @@ where
 }
 
 /// Returns the report of a run that failed to start.
-pub(crate) fn start_failure_report<T>(failure: Failure) -> RunReport<Result<T, Failure>> {
+pub(crate) fn report_for_failed_start<T>(failure: Failure) -> RunReport<Result<T, Failure>> {
     RunReport { result: Err(failure), usage: Usage::default(), reads: Vec::new(), denied: Vec::new() }
 }
 
@@ -228,7 +229,7 @@ async fn build_wasi_context(
         wasi = match tokio::time::timeout(wall, opened).await {
             Ok(Ok(opened)) => opened?,
             Ok(Err(error)) => return Err(FailureKind::NotStarted(error.to_string()).into()),
-            // The directory may be on an unresponsive file server.
+            // The timeout is needed because a directory may be on an unresponsive file server.
             Err(_) => return Err(FailureKind::TimedOut(wall).into()),
         };
     }
@@ -241,7 +242,7 @@ fn classify_engine_error(error: &wasmtime::Error, limits: &Limits, denials: &Den
     if trap == Some(&Trap::Interrupt) {
         return FailureKind::OutOfCpu(limits.cpu);
     }
-    match denials.memory_denials() {
+    match denials.memory_limit_and_budget_exceeded() {
         (true, _) => return FailureKind::OutOfMemory(limits.memory_bytes),
         (false, true) => return FailureKind::HostOutOfMemory(denials.memory_budget_bytes()),
         (false, false) => {}

@@ -25,7 +25,7 @@ pub(crate) const ADDRESSES_MAX: usize = 64;
 /// can't starve other runs.
 pub(crate) const DNS_LOOKUPS_MAX: u32 = 16;
 
-/// The denial reason for a connection to a closed port.
+/// The denial reason for a connection to a port in `closed_ports`.
 pub(crate) const CLOSED_PORT_REASON: &str = "is the agent's own API and is not listed in shared_ports";
 
 /// The denial reason for a connection without TLS.
@@ -83,8 +83,8 @@ impl ResolvedNames {
     }
 }
 
-/// Returns whether a guest may use `address` for this operation. Binding is allowed only to the unspecified address and
-/// port 0, as connecting and sending require. Listening is never allowed.
+/// Returns whether a guest may use `address` for this operation. A guest may bind only to the unspecified address with
+/// port 0, which is necessary for connecting and sending. Listening is never allowed.
 pub(crate) fn is_socket_use_allowed(
     grants: &Grants,
     names: &ResolvedNames,
@@ -160,7 +160,8 @@ impl Sockets<'_> {
     }
 }
 
-// The three overridden interfaces depend on the `network` interface, which delegates to wasmtime-wasi.
+// Implement the `network` interface too, because the three overridden interfaces depend on it. The implementation
+// delegates to wasmtime-wasi.
 impl network::Host for Sockets<'_> {
     fn convert_error_code(&mut self, error: SocketError) -> wasmtime::Result<ErrorCode> {
         self.wasi.convert_error_code(error)

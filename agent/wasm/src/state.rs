@@ -11,7 +11,7 @@ use crate::log::LogLevel;
 use crate::lookup::Lookup;
 use crate::responder::ResponderHooks;
 use crate::sockets::{HasSockets, ResolvedNames, SocketQuotas, Sockets};
-use crate::{Grants, READS_MAX};
+use crate::{CATALOG_READS_MAX, Grants};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use wasmtime::Engine;
@@ -33,7 +33,7 @@ pub(crate) struct RunState {
     pub(crate) table: ResourceTable,
     pub(crate) http: WasiHttpCtx,
     pub(crate) requests: Http,
-    /// Replaces `requests` if it is set.
+    /// If set, this responder handles HTTP requests instead of `requests`.
     pub(crate) responder: Option<ResponderHooks>,
     pub(crate) meter: MemoryMeter,
     pub(crate) denials: Arc<Denials>,
@@ -47,8 +47,8 @@ pub(crate) struct RunState {
     pub(crate) reads: BTreeSet<DataDependency>,
 }
 
-/// Links the WASI 0.2 command interfaces, outgoing HTTP and lictor's interfaces. Each run's store holds its
-/// permissions.
+/// Links the WASI 0.2 command interfaces, outgoing HTTP and lictor's interfaces. The linker holds no permissions: they
+/// are in each run's store.
 pub(crate) fn build_linker(engine: &Engine) -> wasmtime::Result<Linker<RunState>> {
     let mut linker = Linker::new(engine);
     wasmtime_wasi::p2::add_to_linker_proxy_interfaces_async(&mut linker)?;
@@ -93,9 +93,9 @@ impl RunState {
 
     /// Records a read and returns the catalog. Fails if the run has reached its read limit.
     fn record_catalog_read(&mut self, read: DataDependency) -> Result<Arc<dyn Catalog>, catalog::Failure> {
-        if self.reads.len() >= READS_MAX && !self.reads.contains(&read) {
+        if self.reads.len() >= CATALOG_READS_MAX && !self.reads.contains(&read) {
             return Err(catalog::Failure::Invalid(format!(
-                "a renderer can make at most {READS_MAX} distinct catalog reads per run"
+                "a renderer can make at most {CATALOG_READS_MAX} distinct catalog reads per run"
             )));
         }
         self.reads.insert(read);

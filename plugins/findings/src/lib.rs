@@ -2,7 +2,7 @@
 
 use lictor_plugin::{Outcome, Status, Thresholds};
 
-/// The maximum number of characters of a device's text that appear in a check's output.
+/// The maximum length of device-supplied text in a check's output, in characters.
 const TEXT_CHARS_MAX: usize = 200;
 
 /// The output lines and gauges of one run. The line with the worst status decides the check's status.
@@ -23,7 +23,8 @@ impl Findings {
         self.lines.push((status, line));
     }
 
-    /// Adds a line that describes `value`. If the value crosses a threshold, the line names the threshold in `unit`.
+    /// Adds a line that describes `value`. If the value crosses a threshold, the line also shows that threshold,
+    /// followed by `unit`.
     pub fn add_threshold_result(&mut self, line: String, value: f64, thresholds: &Thresholds, unit: &str) {
         match thresholds.judge(value) {
             (status, Some(limit)) => self.add(status, format!("{line}, {limit}{unit}")),

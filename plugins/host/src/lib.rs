@@ -161,7 +161,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn disk_usage_excludes_reserved_space_and_tolerates_a_missing_inode_count() {
+    fn disk_usage_excludes_reserved_space_and_a_missing_inode_count_is_ignored() {
         let disk = Disk {
             path: "/".into(),
             used_percent: default_usage_thresholds(),

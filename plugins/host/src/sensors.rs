@@ -89,7 +89,7 @@ fn find_sensors() -> Result<Vec<Sensor>> {
             }
         }
     }
-    // Identical devices, such as two NVMe drives, have identical names.
+    // Append a number to duplicate names. Identical devices, such as two NVMe drives, have identical names.
     let mut counts = BTreeMap::new();
     for sensor in &mut sensors {
         let count = counts.entry(sensor.name.clone()).and_modify(|count| *count += 1).or_insert(1);

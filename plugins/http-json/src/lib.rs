@@ -69,7 +69,7 @@ fn run(config: Config) -> Result<Outcome> {
     let Some(pointer) = &config.pointer else {
         return Ok(Outcome::passing(format!("{} answered {}", config.url, answer.status)));
     };
-    // Some devices send the NUL that ends a C string.
+    // Strip trailing NUL bytes, because some devices send the terminator of a C string.
     let document: Value = serde_json::from_str(answer.text().trim_end_matches('\0'))
         .with_context(|| format!("the response from {} is not valid JSON", config.url))?;
     check_json_value(&config, pointer, &document)
@@ -88,7 +88,8 @@ fn check_json_value(config: &Config, pointer: &str, document: &Value) -> Result<
     let Thresholds { warning_above, critical_above, warning_below, critical_below } = config.thresholds;
     let limited = [warning_above, critical_above, warning_below, critical_below].iter().any(Option::is_some);
     match as_number(value) {
-        // A string such as the version "1.10" is shown as it is.
+        // If no thresholds are configured, show a numeric string as it is, not as a number. The string could be a
+        // version such as "1.10".
         Some(number) if value.is_string() && !limited => {
             Ok(Outcome::passing(format!("{pointer} is {shown}")).gauge("value", number))
         }

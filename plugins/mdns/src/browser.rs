@@ -1,4 +1,4 @@
-//! Collects the records of mDNS responses, and resolves them to services. It does no I/O.
+//! Collects the records of mDNS responses, and resolves them to services. This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -10,8 +10,8 @@ use simple_dns::{CLASS, Label, Name, Packet, Question, TYPE};
 
 use crate::response::{self, Data, Record};
 
-/// The maximum number of service instances. Exceeding this limit or the host limit fails the run, because a partial
-/// result would make the agent remove devices that still exist.
+/// The maximum number of service instances. Exceeding this limit or `HOSTS_MAX` fails the run, because a partial result
+/// would make the agent remove devices that still exist.
 const INSTANCES_MAX: usize = 1024;
 const HOSTS_MAX: usize = 4096;
 
@@ -110,7 +110,8 @@ impl Browser {
         match record.data {
             Data::Pointer(target) => {
                 let positions: Vec<usize> = (0..self.wanted.len()).filter(|at| self.wanted[*at].0 == name).collect();
-                // A subtype's instances are named after the main type.
+                // Compare only the end of the record's name, because the instances of a subtype are named after the
+                // main service type.
                 if split_instance_name(&lowercase_labels(&target)).is_some_and(|(_, main)| name.ends_with(main))
                     && let Some(instance) = self.instance_entry_if_wanted(&target)
                 {
@@ -124,7 +125,8 @@ impl Browser {
                 if is_valid {
                     instance.location = Some(SrvRecord { host, port, sender });
                 } else {
-                    // A device that has moved may withdraw its old location after it has announced the new one.
+                    // Remove the location only if it matches the withdrawn record. A device that has moved may withdraw
+                    // its old location after it has announced the new one.
                     instance.location.take_if(|known| known.host == host && known.port == port);
                 }
             }
@@ -148,8 +150,8 @@ impl Browser {
     }
 
     fn add_address(&mut self, host: NameLabels, address: IpAddr, is_valid: bool) {
-        // Devices announce 0.0.0.0 for an interface that has no address. A link-local IPv6 address is unusable without
-        // its interface, which the catalog cannot store.
+        // Ignore unusable addresses. Devices announce 0.0.0.0 for an interface that has no address. A link-local IPv6
+        // address is unusable without its interface, which the catalog cannot store.
         if address.is_unspecified() || matches!(address, IpAddr::V6(address) if address.is_unicast_link_local()) {
             return;
         }
@@ -166,8 +168,8 @@ impl Browser {
         let mut services = Vec::new();
         for instance in self.instances.values() {
             let Some(SrvRecord { host, port, sender }) = &instance.location else { continue };
-            // A device also lists its addresses in other networks. Prefer the source address of its response, which is
-            // reachable from this host.
+            // A device may also announce addresses that belong to other networks. Prefer the source address of the
+            // device's response, because that address is reachable from this host.
             let rank = |address: &&IpAddr| {
                 (*address != sender, address.is_loopback(), matches!(address, IpAddr::V4(ip) if ip.is_link_local()))
             };
@@ -217,8 +219,8 @@ fn lowercase_labels(name: &[&[u8]]) -> NameLabels {
     name.iter().map(|label| label.to_ascii_lowercase()).collect()
 }
 
-/// Splits an instance's name into the instance and its service type, such as `_ipp._tcp.local`. The instance should be
-/// one label, but some devices split it at its dots.
+/// Splits a full instance name into the instance part and the service type, such as `_ipp._tcp.local`. The instance
+/// part should be one label, but some devices send several labels if that part contains dots.
 fn split_instance_name<T>(name: &[T]) -> Option<(&[T], &[T])> {
     Some(name.split_at(name.len().checked_sub(3).filter(|labels| *labels > 0)?))
 }

@@ -1,7 +1,7 @@
 //! A discoverer that browses DNS-SD service types with multicast DNS (RFC 6762 and RFC 6763).
 //!
-//! The plugin queries from port 5353, so devices respond by multicast. A response to any other port is limited to one
-//! packet, and host firewalls usually drop such a response.
+//! The plugin sends its queries from port 5353, so that devices respond by multicast. If a query comes from any other
+//! port, the response is limited to one packet, and host firewalls usually drop it.
 
 mod browser;
 mod response;
@@ -20,8 +20,8 @@ const MDNS_MULTICAST_GROUP: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::ne
 /// The time between queries. A device multicasts each record at most once per second.
 const QUERY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The default number of query rounds. It allows for a device that sends its PTR, SRV and address records in separate
-/// rounds.
+/// The default number of query rounds. Three rounds suffice even if a device sends its PTR, SRV and address records in
+/// separate rounds.
 const ROUNDS_DEFAULT: u32 = 3;
 
 #[derive(Deserialize)]

@@ -1,12 +1,13 @@
-//! Decodes the records of an mDNS response one by one (RFC 1035, 4.1). DNS libraries reject a whole packet because of
-//! one irregular record, and devices and reflectors send many of those.
+//! Decodes the records of an mDNS response one by one (RFC 1035, 4.1). DNS libraries reject a whole packet if one
+//! record is irregular, and devices and mDNS reflectors send many irregular records.
 
 use std::net::IpAddr;
 
 /// The maximum size of an encoded name, in bytes.
 const NAME_BYTES_MAX: usize = 255;
 
-/// The maximum number of compression pointers in a name, which ends a loop of pointers.
+/// The maximum number of compression pointers in a name. The limit prevents an endless loop if the pointers form a
+/// cycle.
 const POINTERS_MAX: usize = 32;
 
 /// The labels of a name.
@@ -30,7 +31,7 @@ pub enum Data<'a> {
 /// Returns the usable records of a response, or no records for a query.
 pub fn records(packet: &[u8]) -> Vec<Record<'_>> {
     let mut records = Vec::new();
-    // A truncated packet keeps the records before the cut.
+    // Ignore a failure, so that a truncated packet still yields its complete records.
     let _ = read_records(Reader { packet, rest: packet }, &mut records);
     records
 }
@@ -78,7 +79,7 @@ fn decode_data(record_type: u16, mut content: Reader<'_>) -> Option<Data<'_>> {
             let (_priority, _weight, port) = (content.u16()?, content.u16()?, content.u16()?);
             Some(Data::Service { port, host: content.name()? })
         }
-        // The strings before a malformed one are kept.
+        // Stop at the first malformed string, and keep the strings before it.
         TXT => Some(Data::Text(std::iter::from_fn(|| content.string()).collect())),
         _ => None,
     }

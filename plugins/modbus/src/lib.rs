@@ -26,7 +26,8 @@ struct Config {
     serial: Option<rtu::SerialLine>,
     unit: Option<u8>,
     values: Option<Vec<Value>>,
-    /// The keys of a [`Value`], in a check that reads only one.
+    /// The settings of a single [`Value`]. A check that reads only one value can put them at the top level of its
+    /// config.
     #[serde(flatten)]
     only_value: Map<String, serde_json::Value>,
 }
@@ -40,12 +41,12 @@ lictor_plugin::check! {
 
 fn run(config: Config) -> Result<Outcome> {
     match &config.values {
-        Some(values) => check_list(&config, values),
-        None => check_only_value(&config),
+        Some(values) => check_value_list(&config, values),
+        None => check_single_value(&config),
     }
 }
 
-fn check_only_value(config: &Config) -> Result<Outcome> {
+fn check_single_value(config: &Config) -> Result<Outcome> {
     let value: Value = serde_json::from_value(config.only_value.clone().into()).context("invalid plugin config")?;
     let number = read_numbers(config, std::slice::from_ref(&value))?.remove(0)?;
     let mut findings = Findings::default();
@@ -53,7 +54,7 @@ fn check_only_value(config: &Config) -> Result<Outcome> {
     Ok(findings.outcome())
 }
 
-fn check_list(config: &Config, values: &[Value]) -> Result<Outcome> {
+fn check_value_list(config: &Config, values: &[Value]) -> Result<Outcome> {
     if let Some(key) = config.only_value.keys().next() {
         bail!("{key} has no effect beside values: move it into the entries of values");
     }

@@ -10,7 +10,7 @@ use rmodbus::client::ModbusRequest;
 use serde::Deserialize;
 
 /// The maximum number of registers in one response.
-const SPAN_COUNT_MAX: u32 = 125;
+const SPAN_REGISTERS_MAX: u32 = 125;
 
 /// A table of a device. The discriminant is the function code that reads the table.
 #[derive(Clone, Copy, Debug, Default, Deserialize, Eq, Ord, PartialEq, PartialOrd)]
@@ -39,7 +39,7 @@ pub struct Span {
 }
 
 impl Span {
-    /// The number after that of the last entry.
+    /// Returns the number of the first entry after this span.
     pub fn end(self) -> u32 {
         u32::from(self.first) + u32::from(self.count)
     }
@@ -123,7 +123,7 @@ fn merge_adjacent(spans: &[Span]) -> Vec<Span> {
         if let Some(block) = blocks.last_mut()
             && block.table == span.table
             && u32::from(span.first) <= block.end()
-            && let count @ ..=SPAN_COUNT_MAX = block.end().max(span.end()) - u32::from(block.first)
+            && let count @ ..=SPAN_REGISTERS_MAX = block.end().max(span.end()) - u32::from(block.first)
         {
             block.count = count as u16;
         } else {
@@ -133,7 +133,8 @@ fn merge_adjacent(spans: &[Span]) -> Vec<Span> {
     blocks
 }
 
-/// Reads one span. Fails if further requests would be futile, so that a dead device does not keep the link busy.
+/// Reads one span. Returns the outer error if further requests would be futile, so that a dead device does not keep the
+/// link busy.
 fn read(link: &mut dyn Link, span: Span) -> Result<Entries> {
     match decode_response(span, &link.exchange(span)?)? {
         Err(rejection) if !rejection.concerns_only_the_request() => Err(rejection.into()),
@@ -180,11 +181,12 @@ impl Read for TimedReader<'_> {
 mod tests {
     use super::*;
 
-    fn holding(first: u16, count: u16) -> Span {
+    fn holding_register_span(first: u16, count: u16) -> Span {
         Span { table: Table::Holding, first, count }
     }
 
-    /// A device whose registers below 10 hold their own number. It rejects other registers with `exception`.
+    /// A fake device in which each register below 10 contains its own register number. Reads of other registers are
+    /// rejected with `exception`.
     struct FakeDevice {
         exception: u8,
         requests: Vec<Span>,
@@ -204,23 +206,37 @@ mod tests {
     #[test]
     fn only_adjacent_values_share_a_request() {
         let mut device = FakeDevice { exception: 2, requests: Vec::new() };
-        let read = read_all(&mut device, &[holding(6, 1), holding(3, 2), holding(1, 2), holding(1, 1)]).unwrap();
+        let read = read_all(
+            &mut device,
+            &[
+                holding_register_span(6, 1),
+                holding_register_span(3, 2),
+                holding_register_span(1, 2),
+                holding_register_span(1, 1),
+            ],
+        )
+        .unwrap();
         assert_eq!(read, [Ok(vec![6]), Ok(vec![3, 4]), Ok(vec![1, 2]), Ok(vec![1])]);
-        assert_eq!(device.requests, [holding(1, 4), holding(6, 1)]);
-        let many: Vec<Span> = (0..32).map(|index| holding(4 * index, 4)).collect();
-        assert_eq!(merge_adjacent(&many), [holding(0, 124), holding(124, 4)]);
+        assert_eq!(device.requests, [holding_register_span(1, 4), holding_register_span(6, 1)]);
+        let many: Vec<Span> = (0..32).map(|index| holding_register_span(4 * index, 4)).collect();
+        assert_eq!(merge_adjacent(&many), [holding_register_span(0, 124), holding_register_span(124, 4)]);
     }
 
     #[test]
-    fn a_rejected_register_does_not_hide_its_neighbor() {
+    fn a_rejected_register_does_not_fail_the_read_of_an_adjacent_register() {
         let mut device = FakeDevice { exception: 2, requests: Vec::new() };
-        assert_eq!(read_all(&mut device, &[holding(9, 1), holding(10, 1)]).unwrap(), [Ok(vec![9]), Err(Rejection(2))]);
+        assert_eq!(
+            read_all(&mut device, &[holding_register_span(9, 1), holding_register_span(10, 1)]).unwrap(),
+            [Ok(vec![9]), Err(Rejection(2))]
+        );
     }
 
     #[test]
     fn a_dead_device_behind_a_gateway_gets_only_one_request() {
         let mut device = FakeDevice { exception: 11, requests: Vec::new() };
-        let error = read_all(&mut device, &[holding(20, 1), holding(30, 1)]).unwrap_err().to_string();
+        let error = read_all(&mut device, &[holding_register_span(20, 1), holding_register_span(30, 1)])
+            .unwrap_err()
+            .to_string();
         assert_eq!(error, "the device rejected the request: the device behind the gateway does not respond");
         assert_eq!(device.requests.len(), 1);
     }
@@ -234,7 +250,7 @@ mod tests {
     #[test]
     fn malformed_responses_are_rejected() {
         for response in [&[][..], &[3], &[3, 4, 0, 7], &[4, 2, 0, 7], &[3, 2, 0]] {
-            assert!(decode_response(holding(0, 1), response).is_err(), "{response:?}");
+            assert!(decode_response(holding_register_span(0, 1), response).is_err(), "{response:?}");
         }
     }
 }

@@ -9,7 +9,7 @@ use rmodbus::client::ModbusRequest;
 
 use crate::request::{Link, Span, TimedReader};
 
-/// The maximum number of responses to other requests that are skipped.
+/// The maximum number of stray responses (responses to other requests) to skip.
 const STRAY_RESPONSES_MAX: usize = 16;
 
 /// A connection to one unit of a device or gateway.
@@ -21,13 +21,14 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Connects. With `wait`, first waits that long at most for the connections of other checks to end.
+    /// Connects to the device. If `wait` is set, first waits up to that long for other checks to close their
+    /// connections to the device.
     pub fn open(address: &str, unit: u8, wait: Option<Duration>, timeout: Duration) -> Result<Connection> {
         let channel = match wait {
             Some(wait) => gateway::connect(address, wait, timeout)?,
             None => tls::connect_plain(address, timeout)?,
         };
-        // The transaction ID is random, so that it differs from the ID of the gateway's previous client.
+        // Use a random transaction ID, so that it differs from the ID that the gateway's previous client used.
         let codec = ModbusRequest::new_tcp_udp(unit, RandomState::new().hash_one(0) as u16);
         Ok(Connection { channel, address: address.to_owned(), codec, timeout })
     }
@@ -51,7 +52,8 @@ impl Link for Connection {
 
 /// Reads the response to a request, and returns it without its header.
 fn read_response(stream: &mut impl Read, transaction: u16, unit: u8) -> io::Result<Vec<u8>> {
-    // Devices that are not gateways ignore the unit, and some of them respond with 0 or 255.
+    // Only unit IDs from 1 to 247 identify a device. A device that is not a gateway ignores the requested unit ID, and
+    // may respond with 0 or 255.
     let names_one_device = |unit: u8| (1..=247).contains(&unit);
     for _ in 0..=STRAY_RESPONSES_MAX {
         let mut header = [0; 7];
@@ -78,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn responses_to_other_requests_and_from_other_units_are_skipped() {
+    fn a_response_is_skipped_if_it_has_the_wrong_transaction_id_or_unit_id() {
         let bytes = [response(8, 1, 10), response(9, 2, 20), response(9, 1, 30)].concat();
         assert_eq!(read_response(&mut &bytes[..], 9, 1).unwrap(), [3, 2, 0, 30]);
         assert_eq!(read_response(&mut &response(9, 255, 40)[..], 9, 1).unwrap(), [3, 2, 0, 40]);

@@ -1,4 +1,4 @@
-//! One value of a device: where it is, how it is encoded, and what it should be.
+//! One value of a device: its location, its encoding and its expected range or value.
 
 use findings::Findings;
 use lictor_plugin::{Result, Status, Thresholds, ensure};
@@ -99,10 +99,10 @@ impl Value {
         number * self.scale.unwrap_or(1.0)
     }
 
-    /// Adds the output line of a reading, and its gauge with these labels.
+    /// Adds an output line and a gauge for the reading `number`. The gauge has the given `labels`.
     pub fn check(&self, findings: &mut Findings, number: f64, labels: &[(&str, &str)]) {
         let line = format!("{} is {number}", self.name());
-        // Scaling causes rounding errors: 3 × 0.1 is not exactly 0.3.
+        // Compare with a tolerance, because scaling causes rounding errors: 3 × 0.1 is not exactly 0.3.
         match self.equals.filter(|expected| (number - expected).abs() > expected.abs() * 4.0 * f64::EPSILON) {
             Some(expected) => findings.add(Status::Critical, format!("{line}, not {expected}")),
             None => findings.add_threshold_result(line, number, &self.thresholds, ""),
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn equals_ignores_the_rounding_error_of_a_scale() {
+    fn the_equals_setting_tolerates_rounding_errors_from_scaling() {
         let value = value(json!({"scale": 0.1, "equals": 0.3}));
         for (word, expected) in [(3, Status::Passing), (4, Status::Critical)] {
             let mut findings = Findings::default();

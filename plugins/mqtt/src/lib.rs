@@ -174,7 +174,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn packets_round_trip() {
+    fn packets_are_unchanged_after_encoding_and_decoding() {
         for length in [0, 127, 128, 20_000] {
             let body = vec![7; length];
             let mut wire = tcp::Bounded::new(tcp::Script::new(encode_packet(PUBLISH, &body)), READ_BYTES_MAX);

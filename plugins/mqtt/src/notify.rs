@@ -30,7 +30,7 @@ pub fn publish(config: Config, notification: Notification) -> Result<()> {
     broker.write_all(&encode_packet(PUBLISH | QOS_1, &body)).context("could not send the message")?;
     wait_for(&mut broker, |kind, body| (kind == PUBACK && body == PACKET_ID).then_some(()))
         .context("the broker did not acknowledge the message")?;
-    // The message is delivered even if the broker has already closed the connection.
+    // Ignore the error: the message has been delivered, even if the broker has already closed the connection.
     let _ = broker.write_all(&encode_packet(DISCONNECT, &[]));
     Ok(())
 }

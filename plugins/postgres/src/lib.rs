@@ -61,7 +61,7 @@ fn connect(config: &Config) -> Result<Box<dyn tls::Connection>> {
     let mut plain = tls::connect_plain(&config.address, CONNECT_TIMEOUT)?;
     session::request_tls(&mut plain).context("could not start TLS")?;
     let mut encrypted = tls::start(plain, CONNECT_TIMEOUT)?;
-    // As without TLS, only the wall time limit bounds a query.
+    // Disable the timeout, so that only the run's wall time limit bounds a query, as on a connection without TLS.
     encrypted.set_timeout(Duration::MAX);
     Ok(Box::new(encrypted))
 }

@@ -11,7 +11,8 @@ use crate::{READ_BYTES_MAX, scram};
 /// The `SSLRequest` message: its length and the code 80877103.
 const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
 
-/// Asks the server to switch to TLS. Reads exactly one byte, so that nothing unencrypted can enter the session.
+/// Asks the server to switch to TLS. Reads exactly one byte of the response, so that no unencrypted data can enter the
+/// session.
 pub fn request_tls(stream: &mut (impl Read + Write)) -> Result<()> {
     stream.write_all(&SSL_REQUEST)?;
     let mut answer = [0];

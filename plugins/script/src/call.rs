@@ -1,7 +1,7 @@
 //! Defines functions for scripts, and converts their arguments.
 //!
-//! The conversions are stricter than JavaScript's own. A field that a device stops sending must fail the check, instead
-//! of becoming `0` or the text `undefined`.
+//! The conversions are stricter than JavaScript's own. If a device stops sending a field, the check must fail instead
+//! of converting the missing value to `0` or the string `undefined`.
 
 use std::time::Duration;
 
@@ -12,13 +12,15 @@ use rquickjs::{Coerced, Ctx, Exception, Function, IntoJs, Object, TypedArray, Va
 
 use crate::redact::redact_urls;
 
-/// The default timeout of network operations. It is below the default of `limits.wall`, so that the error has a line.
+/// The default timeout of network operations. It is shorter than the default of `limits.wall`, so that a timeout is
+/// reported as a script error with a line number.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The maximum size of one response, file or read.
 pub const READ_BYTES_MAX: usize = 1 << 20;
 
-/// The body of a function. It is boxed so that all functions share one copy of the calling code.
+/// The Rust body of a function that scripts can call. The body is boxed so that all such functions share one copy of
+/// the calling code.
 type Body<'js> = Box<dyn Fn(&Call<'js>) -> Result<Value<'js>> + 'js>;
 
 /// Adds a function to an object. An error in `body` is thrown as a JavaScript `Error`.
@@ -56,7 +58,8 @@ pub struct Call<'js> {
 }
 
 impl<'js> Call<'js> {
-    /// Returns the argument at `position`, which is `undefined` if it is missing. Errors call it `name`.
+    /// Returns the argument at `position`, or `undefined` if the script omitted it. `name` identifies the argument in
+    /// error messages.
     pub fn argument(&self, position: usize, name: &str) -> Argument<'js> {
         let value = self.arguments.get(position).cloned().unwrap_or_else(|| Value::new_undefined(self.js.clone()));
         Argument { value, name: format!("{}(): {name}", self.function) }
@@ -85,7 +88,7 @@ fn to_json(value: &Value<'_>) -> Result<String> {
     Ok(value.ctx().json_stringify(value)?.map_or(Ok("null".to_owned()), |json| json.to_string())?)
 }
 
-/// An argument, or a field of one.
+/// An argument, or a field of an object that was passed as an argument.
 pub struct Argument<'js> {
     value: Value<'js>,
     name: String,
@@ -120,7 +123,7 @@ impl<'js> Argument<'js> {
         self.value.as_bool().ok_or_else(|| self.mismatch("true or false"))
     }
 
-    /// Accepts a finite number, also in a string, and `true` and `false` as 1 and 0.
+    /// Accepts a finite number, or a string that contains one. Also accepts `true` as 1 and `false` as 0.
     pub fn number(&self) -> Result<f64> {
         let number = match self.value.is_string() || self.value.is_big_int() {
             true => display(&self.value)?.trim().parse().ok(),
@@ -158,7 +161,7 @@ impl<'js> Argument<'js> {
         to_json(&self.value)
     }
 
-    /// Returns the fields of an object. An omitted argument has none.
+    /// Returns the fields of an object. An omitted argument has no fields.
     pub fn fields(&self) -> Result<Vec<(String, Argument<'js>)>> {
         if self.is_undefined() {
             return Ok(Vec::new());
@@ -172,7 +175,7 @@ impl<'js> Argument<'js> {
         fields.collect()
     }
 
-    /// Rejects a field that the function does not have, which is probably misspelled.
+    /// Rejects a field that the function does not support. Such a field is probably misspelled.
     pub fn reject_as_unknown(&self, known: &str) -> Result<()> {
         bail!("{} is unknown: use {known}", self.name)
     }

@@ -13,8 +13,8 @@ use crate::{host, http, report, sockets};
 /// The name of the script in stack traces.
 const MODULE_NAME: &str = "check.js";
 
-/// The stack that a script may use, which is enough for about 900 nested calls. Deeper recursion throws an error with a
-/// line number before the plugin's own stack, which `build.rs` sets, is full.
+/// The stack size that a script may use, which is enough for about 900 nested calls. Deeper recursion throws an error
+/// with a line number before it can overflow the plugin's own stack, whose size `build.rs` sets.
 const STACK_BYTES_MAX: usize = 256 << 10;
 
 /// The rejected promises that have no handler so far, each with its reason.
@@ -28,7 +28,8 @@ pub fn check_syntax(source: &str) -> Result<()> {
     })
 }
 
-/// Runs a script. An error makes the check critical, and keeps the lines and metrics that were reported before it.
+/// Runs a script. If the script fails, the check becomes critical, but keeps the lines and metrics that the script
+/// reported before the error.
 pub fn run(source: &str, settings: &serde_json::Value) -> Result<Outcome> {
     let (context, report) = (start_interpreter()?, SharedReport::default());
     let rejections = track_rejections(context.runtime());
@@ -57,7 +58,8 @@ fn define_globals(js: &Ctx<'_>, settings: &serde_json::Value, report: &SharedRep
     host::define_functions(&globals)
 }
 
-/// Without this, an error in an `async` function that nothing awaits would leave the check passing.
+/// Tracks unhandled promise rejections. Otherwise, the check would still pass after an error in an `async` function
+/// that is never awaited.
 fn track_rejections(runtime: &Runtime) -> Rejections {
     let rejections = Rejections::default();
     let tracked = rejections.clone();
@@ -84,7 +86,8 @@ fn evaluate(js: &Ctx<'_>, source: &str, rejections: &Rejections) -> Result<()> {
     }
 }
 
-/// Describes an error as in `line 3: TypeError: not a function`. `lictor fleet validate` parses the line number.
+/// Describes an error, for example as `line 3: TypeError: not a function`. `lictor fleet validate` parses the line
+/// number.
 fn describe(js: &Ctx<'_>, error: Error) -> String {
     if !matches!(error.downcast_ref(), Some(rquickjs::Error::Exception)) {
         return format!("{error:#}");
@@ -106,7 +109,7 @@ fn describe(js: &Ctx<'_>, error: Error) -> String {
     }
 }
 
-/// Returns the first line of the script that a stack trace mentions, as in `at read (check.js:3:14)`.
+/// Returns the first script line number in a stack trace, such as 3 for `at read (check.js:3:14)`.
 fn innermost_line(stack: &str) -> Option<u32> {
     let (_, position) = stack.split_once(&format!("{MODULE_NAME}:"))?;
     position.split(|character: char| !character.is_ascii_digit()).next()?.parse().ok()

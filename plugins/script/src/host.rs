@@ -1,4 +1,4 @@
-//! The functions with which a script uses the node: files, environment variables, saved state and the agent's log.
+//! The functions that give a script access to the node: files, environment variables, saved state and the agent's log.
 
 use lictor_plugin::{Context, Result, files, log, state};
 use rquickjs::{Object, Value};

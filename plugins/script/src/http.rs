@@ -10,7 +10,8 @@ use rquickjs::{Ctx, Object, Value};
 use crate::call::{Argument, Call, DEFAULT_TIMEOUT, READ_BYTES_MAX, define, define_namespace};
 use crate::redact::redact_url;
 
-/// The request methods that have a function, and whether the function's second argument is a body.
+/// The HTTP methods for which scripts have a function. The flag is true if the function's second argument is a request
+/// body.
 const METHODS: [(&str, bool); 6] =
     [("get", false), ("head", false), ("delete", false), ("post", true), ("put", true), ("patch", true)];
 
@@ -41,7 +42,8 @@ fn send<'js>(call: &Call<'js>, method: &str, has_body: bool) -> Result<Object<'j
     }
     let request = headers.iter().fold(request, |request, (name, value)| request.header(name, value));
     let response = if follows_redirects { request.send_following_redirects() } else { request.send() };
-    // The URL is replaced as a whole, because it may contain spaces or lack a scheme.
+    // Redact the URL in the error by searching for the exact URL string, because the URL may contain spaces or lack a
+    // scheme.
     let shown = redact_url(&url);
     let response = response.map_err(|error| anyhow!(explain(&error).replacen(&url, &shown, 1)))?;
     ensure!(accepts_any_status || response.status < 400, "{shown} answered {}", response.status);
@@ -81,10 +83,10 @@ fn response_object<'js>(js: &Ctx<'js>, response: Response) -> Result<Object<'js>
     Ok(object)
 }
 
-/// Parses a response body. Some devices add a byte order mark or a final NUL.
+/// Parses a response body as JSON. Ignores a byte order mark or a final NUL, because some devices add these characters.
 fn parse_json<'js>(js: &Ctx<'js>, text: &str) -> Result<Value<'js>> {
     js.json_parse(text.trim_matches(['\u{feff}', '\0'])).map_err(|_| {
-        // The body is not quoted, because it may contain credentials.
+        // Leave the body out of the error message, because the body may contain credentials.
         match js.catch().as_exception().and_then(|exception| exception.message()) {
             Some(reason) => anyhow!("could not parse the response as JSON: {reason}"),
             None => anyhow!("could not parse the response as JSON"),

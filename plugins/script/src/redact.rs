@@ -1,6 +1,7 @@
-//! Removes queries and credentials from the URLs in error messages, which reach the hub and alerts.
+//! Removes query strings and credentials from the URLs in error messages, because these messages are sent to the hub
+//! and included in alerts.
 //!
-//! The agent does this for the URLs in a check's `config`, but it does not know those that a script builds.
+//! The agent redacts the URLs in a check's `config`, but it does not know the URLs that a script builds.
 
 /// Returns a URL without its credentials, query and fragment.
 pub fn redact_url(url: &str) -> String {
@@ -9,14 +10,15 @@ pub fn redact_url(url: &str) -> String {
     let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
     let address = authority.rsplit('@').next().unwrap_or_default();
     let port = address.rsplit(']').next().and_then(|end| end.split_once(':'));
-    // An invalid port may be the start of a password that contains `/`, `?` or `#`.
+    // Hide everything after the scheme if the port is invalid, because the supposed port may be the start of a password
+    // that contains `/`, `?` or `#`.
     match port.is_some_and(|(_, port)| port.parse::<u16>().is_err()) {
         true => format!("{scheme}..."),
         false => format!("{scheme}{address}{path}"),
     }
 }
 
-/// Applies [`redact_url`] to each word of a message that contains a URL.
+/// Splits a message into words, and applies [`redact_url`] to each word that contains a URL.
 pub fn redact_urls(message: &str) -> String {
     let redact_word = |word: &str| {
         let (url, punctuation) = word.split_at(word.trim_end_matches([':', ',', '"']).len());

@@ -33,7 +33,8 @@ impl Report {
         self.findings.gauge(name, *value, &labels);
     }
 
-    /// Returns the check's result. A script without a status fails, because it may have checked nothing.
+    /// Returns the check's result. Fails if the script reported no status, because such a script may have checked
+    /// nothing.
     pub fn into_outcome(self) -> Result<Outcome> {
         ensure!(self.has_status, "the script reported no status: call measure(), passing(), warning() or critical()");
         let add_counter = |outcome: Outcome, (name, value): &(String, f64)| outcome.counter(name, *value);
@@ -43,21 +44,24 @@ impl Report {
 
 /// Defines `passing`, `warning`, `critical`, `measure`, `gauge` and `counter`.
 ///
-/// Converting an argument can run the script's own code, so each function borrows the report only afterwards.
+/// Converting an argument can run the script's own code, so each function borrows the report only after it has
+/// converted its arguments.
 pub fn define_functions(globals: &Object<'_>, report: &SharedReport) -> Result<()> {
     for (name, status) in [("passing", Status::Passing), ("warning", Status::Warning), ("critical", Status::Critical)] {
         let report = report.clone();
         define(globals, name, move |call| call.message().map(|line| report.borrow_mut().add_line(status, line)))?;
     }
     type MetricFunction = fn(&Call<'_>, &SharedReport) -> Result<()>;
-    for (name, function) in [("measure", measure as MetricFunction), ("gauge", gauge), ("counter", counter)] {
+    for (name, function) in
+        [("measure", report_gauge_with_thresholds as MetricFunction), ("gauge", gauge), ("counter", counter)]
+    {
         let report = report.clone();
         define(globals, name, move |call| function(call, &report))?;
     }
     Ok(())
 }
 
-fn measure(call: &Call<'_>, report: &SharedReport) -> Result<()> {
+fn report_gauge_with_thresholds(call: &Call<'_>, report: &SharedReport) -> Result<()> {
     let (gauge, thresholds) = (Gauge::read(call, 3)?, read_thresholds(&call.argument(2, "thresholds"))?);
     let Outcome { status, output, .. } = thresholds.outcome(&gauge.title(), gauge.value);
     let mut report = report.borrow_mut();
@@ -107,7 +111,8 @@ fn read_name_and_value(call: &Call<'_>) -> Result<(String, f64)> {
     Ok((name, value))
 }
 
-/// The agent checks names too, but cannot name the script's line.
+/// Validates the name of a metric or label. The agent validates names too, but its error cannot include the script's
+/// line number.
 fn check_name(name: String) -> Result<String> {
     let has_valid_characters = name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_'));
     ensure!(

@@ -52,7 +52,8 @@ impl Connection {
             .with_context(|| format!("could not read from {}", self.address))
     }
 
-    /// Drops the bytes that are buffered, because an attacker could have inserted them before the handshake.
+    /// Switches the connection to TLS. Discards any buffered input, because an attacker could have inserted it before
+    /// the handshake.
     fn start_tls(&self) -> Result<()> {
         let plain = self.stream.take().context("the connection is closed")?.into_inner();
         self.stream.replace(Some(BufReader::new(tls::start(plain, self.timeout)?)));

@@ -1,4 +1,4 @@
-//! Runs scripts that need no agent: their results, and the messages and lines of their errors.
+//! Tests scripts that need no agent. The tests check each script's result, or the message and line number of its error.
 
 use lictor_plugin::Status;
 use serde_json::json;
@@ -24,7 +24,7 @@ fn assert_errors(cases: &[(&str, &str)]) {
 }
 
 #[test]
-fn the_worst_reported_status_decides_the_result_and_comes_first() {
+fn the_worst_status_decides_the_result_and_its_message_is_listed_first() {
     let expected = (Status::Warning, "low 3 {\"a\":[1]}\nfine".to_owned());
     assert_eq!(run("passing('fine'); warning('low', 3, {a: [1]})"), expected);
 }
@@ -36,13 +36,13 @@ fn a_script_reads_its_own_settings_from_config() {
 }
 
 #[test]
-fn measure_compares_a_number_in_quotes_with_its_thresholds() {
+fn the_measure_function_compares_a_numeric_string_with_the_thresholds() {
     let source = "measure('volts', ' 198.5 ', {warning_below: '207', critical_below: 180}, {phase: 1})";
     assert_eq!(run(source), (Status::Warning, "volts phase=1 is 198.5, below 207".to_owned()));
 }
 
 #[test]
-fn an_error_names_its_line() {
+fn an_error_includes_its_line_number() {
     assert_errors(&[
         ("passing()\nlet = = 1", "line 2: SyntaxError"),
         ("const a = {}\n\npassing(a.b.c)", "line 3: TypeError"),
@@ -70,7 +70,7 @@ fn a_missing_or_misspelled_value_is_an_error() {
 }
 
 #[test]
-fn a_script_that_does_not_finish_its_work_is_critical() {
+fn the_check_is_critical_if_the_script_does_not_finish_its_work() {
     assert_errors(&[
         ("function check() { passing() }", "the script reported no status"),
         ("passing(); await new Promise(() => {})", "the script awaits a promise that is never resolved"),
@@ -86,7 +86,7 @@ fn a_caught_error_does_not_fail_the_check() {
 }
 
 #[test]
-fn a_script_can_report_from_inside_the_conversion_of_an_argument() {
+fn a_script_can_report_a_status_while_an_argument_is_being_converted() {
     let source = "passing({toJSON() { warning('inner'); return 1 }})";
     assert_eq!(run(source), (Status::Warning, "inner\n1".to_owned()));
 }

@@ -1,4 +1,4 @@
-//! Requests to a device: credentials, engine discovery, retransmission, and the checks on the response.
+//! Requests to a device: credentials, engine discovery, retransmission and response validation.
 
 use std::net::Ipv6Addr;
 use std::time::{Duration, Instant};
@@ -69,7 +69,7 @@ impl Device {
     }
 }
 
-/// The requests of one run to a device.
+/// A client that sends requests to one device during one run of the check.
 pub struct Client<'a> {
     device: &'a Device,
     address: String,
@@ -174,7 +174,7 @@ fn read_secret_from_env(variable: &str) -> Result<String> {
     value.with_context(|| format!("environment variable {variable} is empty, or not listed in allow.environment"))
 }
 
-/// Returns a random request ID, and the request that has it.
+/// Builds a request with a random ID, and returns the ID and the request.
 fn build_request(operation: Operation, oids: &[ObjectIdentifier]) -> (i32, Pdus) {
     let binding = |oid: &ObjectIdentifier| VarBind { name: oid.clone(), value: VarBindValue::Unspecified };
     let (request_id, variable_bindings) = ((get_random_u64() >> 33) as i32, oids.iter().map(binding).collect());
@@ -208,8 +208,8 @@ struct Connection {
 
 impl Connection {
     /// Sends a request, and retries until `accept` accepts a reply. If no response arrives, the error includes `hint`.
-    /// The hint lists the credentials to check, because devices silently ignore requests with certain wrong
-    /// credentials.
+    /// The hint lists the credentials to check, because some kinds of wrong credentials make a device silently ignore
+    /// the request.
     fn exchange<T>(&self, request: &[u8], hint: &str, accept: impl Fn(&[u8]) -> Result<T>) -> Result<T> {
         let mut failure = anyhow!("no response: {hint}");
         for _ in 0..=self.retries {
@@ -239,8 +239,8 @@ pub fn encode(value: &impl rasn::Encode) -> Result<Vec<u8>> {
     rasn::ber::encode(value).ok().context("could not encode the request")
 }
 
-/// Decodes BER and ignores trailing bytes, such as the padding of DES. The error omits the cause, which could quote
-/// the community.
+/// Decodes BER and ignores trailing bytes, such as DES padding. The error omits the cause, which could contain the
+/// community string.
 pub fn decode<T: rasn::Decode>(bytes: &[u8]) -> Result<T> {
     rasn::ber::decode_with_remainder(bytes).ok().map(|(value, _)| value).context("malformed SNMP message")
 }

@@ -78,7 +78,7 @@ fn check(config: &Config, has_rates: bool, saved: &mut SavedState) -> Result<Out
 
     let mut findings = Findings::default();
     findings.gauge("seconds", started.elapsed().as_secs_f64(), &[]);
-    // Tables have gaps: not every row has a value in every column.
+    // Skip missing values, because a table row need not have a value in every column.
     let found: Vec<_> = instances.iter().zip(values).filter(|(_, value)| *value != Value::Missing).collect();
     for object in &config.oids {
         if !found.iter().any(|(instance, _)| instance.object.name() == object.name()) {
@@ -101,7 +101,8 @@ fn check(config: &Config, has_rates: bool, saved: &mut SavedState) -> Result<Out
     Ok(findings.outcome())
 }
 
-/// Returns the values that the objects select. Tables are walked in every run, because devices renumber their rows.
+/// Returns the instances (the values to read) that `objects` selects. Walks the tables in every run, because devices
+/// renumber their rows.
 fn find_instances<'a>(client: &mut Client<'_>, objects: &'a [Object]) -> Result<Vec<Instance<'a>>> {
     let mut columns = BTreeMap::new();
     for column in objects.iter().filter_map(Object::column_to_walk).collect::<BTreeSet<_>>() {

@@ -62,7 +62,7 @@ impl Object {
         self.rows.as_deref().unwrap_or("*")
     }
 
-    /// The output line for an object of which the device has no value.
+    /// Returns the output line for an object that has no value on the device.
     pub fn describe_absence(&self) -> String {
         match self.column_to_walk() {
             Some(_) => format!("{} has no readable row that matches {:?}", self.name(), self.row_pattern()),
@@ -80,7 +80,7 @@ impl Object {
             if matches(self.row_pattern(), &name) {
                 let mut row = to_printable_line(&name);
                 row.truncate(row.floor_char_boundary(LABEL_BYTES_MAX / 2));
-                // Devices leave names empty or repeat them, but each row needs its own metric.
+                // Append the index to an empty or duplicate row name, because each row needs its own metric.
                 if row.is_empty() || !used_names.insert(row.clone()) {
                     row = format!("{row}#{}", format_arcs(index));
                     row.truncate(row.floor_char_boundary(LABEL_BYTES_MAX));
@@ -93,7 +93,8 @@ impl Object {
     }
 }
 
-/// The errors of these methods continue a sentence that starts with the instance's name.
+/// These methods return error messages without a subject. Each message completes a sentence that starts with the
+/// instance's name.
 impl Instance<'_> {
     /// The name in the output.
     pub fn name(&self) -> String {
@@ -182,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_with_an_empty_or_repeated_name_are_told_apart_by_their_index() {
+    fn an_empty_or_duplicate_row_name_gets_the_row_index_as_a_suffix() {
         let object = Object { oid: "1.3".into(), row_names: Some("1.4".into()), ..Default::default() };
         let column = [(1, "fan"), (2, "fan"), (3, "")].map(|(index, name)| (vec![index], Value::Text(name.into())));
         let names: Vec<_> = object.instances(Some(&column.into())).unwrap().iter().map(Instance::name).collect();

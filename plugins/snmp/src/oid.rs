@@ -3,7 +3,7 @@
 use lictor_plugin::{Context, Result};
 use rasn::types::ObjectIdentifier;
 
-/// The OID of `mib-2`, below which all [`NAMED_OBJECTS`] are.
+/// The OID of `mib-2`, which is the prefix of all [`NAMED_OBJECTS`].
 const MIB_2: [u32; 6] = [1, 3, 6, 1, 2, 1];
 
 /// Common objects of SNMPv2-MIB, IF-MIB, HOST-RESOURCES-MIB, UPS-MIB and Printer-MIB.
@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn the_readme_lists_every_name() {
+    fn the_readme_lists_every_known_object_name() {
         for (name, _) in NAMED_OBJECTS {
             assert!(include_str!("../README.md").contains(&format!("`{name}`")), "{name}");
         }

@@ -9,7 +9,7 @@ use rasn_snmp::v2::{Pdu, VarBind, VarBindValue};
 use crate::value::Value;
 
 /// The maximum number of values per request.
-const BATCH_MAX: usize = 32;
+const VALUES_PER_REQUEST_MAX: usize = 32;
 
 /// The maximum number of rows in a walk.
 const ROWS_MAX: usize = 1000;
@@ -19,13 +19,13 @@ const ROWS_MAX: usize = 1000;
 pub enum Operation {
     Get,
     GetNext,
-    /// Reads this number of successors. SNMPv1 lacks this operation.
+    /// Reads the given number of OIDs after the requested OID. SNMPv1 lacks this operation.
     GetBulk(u32),
 }
 
 /// A device that answers requests.
 pub trait Responder {
-    /// Whether the device is asked with SNMPv1.
+    /// Whether requests to the device use SNMPv1.
     fn uses_snmpv1(&self) -> bool;
 
     /// Sends a request, and returns the response.
@@ -39,13 +39,13 @@ pub type Column = BTreeMap<Vec<u32>, Value>;
 pub fn get(device: &mut impl Responder, oids: &[ObjectIdentifier]) -> Result<Vec<Value>> {
     let mut values = vec![Value::Missing; oids.len()];
     let mut wanted: Vec<usize> = (0..oids.len()).collect();
-    let mut batch_max = BATCH_MAX;
+    let mut batch_max = VALUES_PER_REQUEST_MAX;
     while !wanted.is_empty() {
         let batch: Vec<_> = wanted.iter().take(batch_max).map(|index| oids[*index].clone()).collect();
         let response = device.request(Operation::Get, &batch)?;
         let failed = (response.error_index as usize).checked_sub(1).filter(|failed| *failed < batch.len());
         match (response.error_status, failed) {
-            // In SNMPv1, one missing OID fails the whole request.
+            // Retry without the missing OID, because in SNMPv1 one missing OID fails the whole request.
             (Pdu::ERROR_STATUS_NO_SUCH_NAME, Some(failed)) => drop(wanted.remove(failed)),
             (Pdu::ERROR_STATUS_TOO_BIG, _) if batch.len() > 1 => batch_max = batch.len() / 2,
             _ => {
@@ -63,13 +63,15 @@ pub fn get(device: &mut impl Responder, oids: &[ObjectIdentifier]) -> Result<Vec
 
 /// Returns all values below `column`. The rows may arrive in any order, because some devices do not sort them.
 pub fn walk(device: &mut impl Responder, column: &ObjectIdentifier) -> Result<Column> {
-    let mut operation = if device.uses_snmpv1() { Operation::GetNext } else { Operation::GetBulk(BATCH_MAX as u32) };
+    let mut operation =
+        if device.uses_snmpv1() { Operation::GetNext } else { Operation::GetBulk(VALUES_PER_REQUEST_MAX as u32) };
     let (mut rows, mut last) = (Column::new(), column.clone());
     loop {
         let response = device.request(operation, std::slice::from_ref(&last))?;
         let is_useless = response.error_status != Pdu::ERROR_STATUS_NO_ERROR || response.variable_bindings.is_empty();
         if is_useless && operation != Operation::GetNext {
-            // Small devices reject bulk requests, or lack the memory for the response.
+            // Fall back to `GetNext`, because small devices may reject bulk requests or lack the memory for the
+            // response.
             operation = Operation::GetNext;
             continue;
         }
@@ -106,7 +108,7 @@ fn extract_bindings(response: Pdu) -> Result<Vec<VarBind>> {
 mod tests {
     use super::*;
 
-    /// An SNMPv2c device that a function implements.
+    /// A fake SNMPv2c device whose responses come from a closure.
     struct FakeDevice<F>(F);
 
     impl<F: FnMut(Operation, &[ObjectIdentifier]) -> Pdu> Responder for FakeDevice<F> {
@@ -137,14 +139,14 @@ mod tests {
     }
 
     #[test]
-    fn a_request_that_is_too_big_for_the_device_is_split() {
+    fn an_oversized_request_is_split_into_smaller_requests() {
         let mut device = FakeDevice(|_, oids: &[_]| response(u32::from(oids.len() > 5), oids));
         let oids: Vec<_> = (0..50).map(|last| oid(&[last])).collect();
         assert_eq!(get(&mut device, &oids).unwrap(), vec![Value::Text("7".into()); 50]);
     }
 
     #[test]
-    fn a_walk_reads_the_unsorted_rows_of_a_device_that_rejects_bulk_requests() {
+    fn a_walk_falls_back_to_get_next_and_accepts_unsorted_rows() {
         let mut successors = [oid(&[1, 9]), oid(&[1, 4]), oid(&[2, 1])].into_iter();
         let mut device = FakeDevice(|operation, _: &[_]| match operation {
             Operation::GetNext => response(0, &[successors.next().unwrap()]),
@@ -154,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn a_walk_of_repeating_or_endless_rows_fails() {
+    fn a_walk_fails_if_the_rows_repeat_or_never_end() {
         for (period, expected) in [(3, "twice"), (u32::MAX, "more than 1000 rows")] {
             let mut indexes = (0..period).cycle();
             let mut device = FakeDevice(|_, _: &[_]| response(0, &[oid(&[1, indexes.next().unwrap()])]));

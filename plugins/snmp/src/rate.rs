@@ -1,5 +1,5 @@
-//! Counter rates. Rates are timed by the device's uptime, which reveals restarts and does not jump when NTP sets the
-//! time.
+//! Computes counter rates. The elapsed time comes from the device's uptime, because the uptime reveals restarts and
+//! does not jump when NTP sets the clock.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
@@ -12,18 +12,18 @@ use crate::value::Value;
 /// The OID of `sysUpTime.0`.
 pub const UPTIME_OID: &[u32] = &[1, 3, 6, 1, 2, 1, 1, 3, 0];
 
-/// The maximum number of counters, which keeps a sample within the 8 KiB of saved state.
+/// The maximum number of counters. This limit keeps a sample within the 8 KiB of saved state.
 pub const COUNTERS_MAX: usize = 128;
 
-/// A 32-bit counter that has decreased has either wrapped or been cleared. It counts as wrapped only if that means at
-/// most this multiple of its last known rate.
+/// A 32-bit counter that has decreased has either wrapped or been cleared. The decrease counts as a wrap only if the
+/// resulting rate is at most this factor times the counter's last known rate.
 const WRAPPED_RATE_FACTOR_MAX: f64 = 2.0;
 
 /// The counters of one run.
 #[derive(Deserialize, Serialize)]
 pub struct Sample {
     uptime_ticks: u32,
-    /// The counters by the hash of their identity.
+    /// The counters, keyed by a hash of each counter's identity.
     counters: BTreeMap<u32, Counter>,
 }
 
@@ -53,7 +53,8 @@ impl Sample {
         Ok(Sample { uptime_ticks, counters: BTreeMap::new() })
     }
 
-    /// Adds a counter, and returns its rate since the `earlier` sample's counter with the same identity.
+    /// Adds a counter to this sample. Returns the counter's rate since the `earlier` sample, in which the counter is
+    /// looked up by `identity`.
     pub fn add(&mut self, identity: impl Hash, value: &Value, earlier: Option<&Sample>) -> Rate {
         let key = BuildHasherDefault::<DefaultHasher>::default().hash_one(identity) as u32;
         let ticks = earlier.and_then(|earlier| self.uptime_ticks.checked_sub(earlier.uptime_ticks));
@@ -88,7 +89,8 @@ mod tests {
     use super::*;
     use crate::value::Value::{Counter32, Counter64, Missing, Text, TimeTicks};
 
-    /// Returns the rate of the last of these readings, each an uptime in seconds and a value.
+    /// Returns the counter's rate at the last reading. Each reading is a pair of an uptime in seconds and a counter
+    /// value.
     fn last_rate(readings: &[(u32, Value)]) -> Rate {
         let (mut earlier, mut rate) = (None, Rate::FirstSample);
         for (seconds, value) in readings {
@@ -116,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn a_32_bit_counter_has_a_rate_after_it_wraps_but_not_after_it_is_cleared() {
+    fn a_32_bit_counter_yields_a_rate_after_a_wraparound_but_not_after_a_reset() {
         let rate =
             |counts: &[u32]| last_rate(&Vec::from_iter((0..).step_by(10).zip(counts.iter().map(|n| Counter32(*n)))));
         assert_eq!(rate(&[u32::MAX - 29, u32::MAX - 9, 10]), Rate::PerSecond(2.0));

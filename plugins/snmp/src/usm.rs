@@ -1,7 +1,7 @@
 //! SNMPv3 messages with the user-based security model (RFC 3412, RFC 3414). This module does no I/O.
 //!
-//! A response must have the request's security level and random ID, which also prevents replays. Reports can be
-//! unauthenticated, so they never supply values.
+//! A response must have the same security level and the same random ID as its request. This requirement also prevents
+//! replays. SNMP reports can be unauthenticated, so OID values are never taken from a report.
 
 use lictor_plugin::{Context, Result, bail, ensure};
 use rasn::types::OctetString;
@@ -32,7 +32,7 @@ pub struct Engine {
     pub time: u32,
 }
 
-/// The security settings of a request. The default settings discover the device's [`Engine`].
+/// The security settings of a request. A request with the default settings is used to discover the device's [`Engine`].
 #[derive(Default)]
 pub struct Session {
     pub engine: Engine,
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn the_client_takes_the_devices_clock_only_from_an_authenticated_report() {
+    fn the_client_adopts_the_device_clock_only_from_an_authenticated_report() {
         let client = session(Some(Auth::Sha), Some(Privacy::Aes));
         let report = |auth| session(auth, None).encode(ID, Pdus::Report(Report(sample_pdu())), [0; 8]).unwrap();
         assert_eq!(client.decode(ID, &report(Some(Auth::Sha))).unwrap(), Reply::Clock(client.engine.clone()));

@@ -1,5 +1,5 @@
-//! A blocking D-Bus client. zbus only encodes and decodes the messages, because zbus connections cannot use a plugin's
-//! socket.
+//! A blocking D-Bus client. It uses zbus only to encode and decode messages, because a zbus connection cannot use a
+//! plugin's socket.
 
 use std::io::{Read, Write};
 

@@ -119,7 +119,8 @@ fn evaluate_unit(unit: &Unit, passing_states: &[String]) -> (Status, String) {
     }
     let status = match active_state.as_str() {
         _ if passing_states.contains(active_state) => Status::Passing,
-        // A service that keeps crashing spends most of its time waiting for the next restart.
+        // Treat this state as critical, because a service that keeps crashing spends most of its time waiting for the
+        // next restart.
         "activating" if sub_state.starts_with("auto-restart") => Status::Critical,
         "activating" | "deactivating" | "reloading" | "refreshing" => Status::Warning,
         _ => Status::Critical,

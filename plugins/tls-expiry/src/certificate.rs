@@ -1,5 +1,5 @@
-//! A minimal DER parser that extracts a certificate's names and validity period (RFC 5280, section 4.1). It accepts the
-//! irregular certificates of old devices, because it reads nothing else.
+//! A minimal DER parser that extracts a certificate's names and validity period (RFC 5280, section 4.1). It ignores all
+//! other fields, so it also accepts the nonconforming certificates of old devices.
 
 use lictor_plugin::{Context, Result, bail};
 
@@ -14,7 +14,7 @@ const VERSION: u8 = 0xa0;
 /// The object identifier 2.5.4.3.
 const COMMON_NAME: &[u8] = &[0x55, 0x04, 0x03];
 
-/// The maximum number of characters that the output shows of a name.
+/// The maximum length of a name in the check's output, in characters.
 const NAME_CHARS_MAX: usize = 64;
 
 pub struct Certificate<'a> {
@@ -51,7 +51,7 @@ impl Certificate<'_> {
 pub struct Name<'a>(pub &'a [u8]);
 
 impl<'a> Name<'a> {
-    /// The common name, or else the last attribute.
+    /// Returns the common name, or the last attribute if there is no common name.
     pub fn short(self) -> String {
         let common = self.attributes().filter(|(kind, _)| *kind == COMMON_NAME).last();
         let (_, value) = common.or_else(|| self.attributes().last()).unwrap_or_default();
@@ -59,7 +59,7 @@ impl<'a> Name<'a> {
         String::from_utf8_lossy(value).chars().filter(|letter| *letter != '\0').take(NAME_CHARS_MAX).collect()
     }
 
-    /// Compares names as clients do, which ignore the string type and the case.
+    /// Compares two names, ignoring the string type and the letter case, as TLS clients do.
     pub fn matches(self, other: Name<'_>) -> bool {
         let mut others = other.attributes();
         let is_next = |(kind, value): (&[u8], &[u8])| {

@@ -1,14 +1,15 @@
-//! Reads the certificates of a server that has only old protocol versions or cipher suites.
+//! Reads the certificates of a server that supports only old protocol versions or cipher suites.
 //!
-//! Up to TLS 1.2, a server sends its certificates before any encryption (RFC 5246, section 7.3). The check therefore
-//! offers suites that it does not implement, and disconnects when the server waits for its key.
+//! Up to TLS 1.2, a server sends its certificates before any encryption (RFC 5246, section 7.3). The check can
+//! therefore offer cipher suites that it does not implement. It disconnects when the server starts waiting for the
+//! client's key exchange message.
 
 use std::io::{self, Read, Write};
 
 use lictor_plugin::{Context, Result, bail};
 use rustls::pki_types::ServerName;
 
-use crate::{Ending, Handshake, modern};
+use crate::{Handshake, HandshakeEnding, modern};
 
 const TLS_1_0: [u8; 2] = [3, 1];
 const TLS_1_2: [u8; 2] = [3, 3];
@@ -35,7 +36,7 @@ const TLS_1_2_SUITES: &[u16] = &[
     0x009e, 0x009f, 0x0067, 0x006b, // DHE
 ];
 
-/// Suites with AES, Camellia, 3DES, RC4 or DES that every version has.
+/// The cipher suites that are available from TLS 1.0 to TLS 1.2. They use AES, Camellia, 3DES, RC4 or DES.
 const TLS_1_0_SUITES: &[u16] = &[
     0x002f, 0x0035, 0x0041, 0x0084, 0x000a, 0x0005, 0x0004, 0x0009, // RSA
     0xc009, 0xc00a, 0xc013, 0xc014, 0xc008, 0xc012, 0xc007, 0xc011, // ECDHE
@@ -50,7 +51,7 @@ const GROUPS: &[u16] = &[29, 23, 24, 25, 26, 27, 28];
 const SIGNATURE_ALGORITHMS: &[u16] =
     &[0x0401, 0x0501, 0x0601, 0x0201, 0x0403, 0x0503, 0x0603, 0x0203, 0x0804, 0x0402, 0x0202];
 
-/// A hello that allows every version up to TLS 1.2.
+/// Builds a `ClientHello` that allows every version up to TLS 1.2.
 pub fn tls_1_2_hello(name: &ServerName<'_>) -> Vec<u8> {
     let extension = |kind: u16, body: &[u8]| [&kind.to_be_bytes()[..], &with_length(2, body)].concat();
     let mut extensions = Vec::new();
@@ -64,7 +65,7 @@ pub fn tls_1_2_hello(name: &ServerName<'_>) -> Vec<u8> {
     hello(TLS_1_2, &[TLS_1_2_SUITES, TLS_1_0_SUITES].concat(), &with_length(2, &extensions))
 }
 
-/// A hello for servers that disconnect when they see a newer version or any extension.
+/// Builds a TLS 1.0 `ClientHello`, for servers that disconnect when they see a newer version or any extension.
 pub fn tls_1_0_hello() -> Vec<u8> {
     hello(TLS_1_0, TLS_1_0_SUITES, &[])
 }
@@ -86,8 +87,8 @@ fn with_length(width: usize, body: &[u8]) -> Vec<u8> {
     [&(body.len() as u32).to_be_bytes()[4 - width..], body].concat()
 }
 
-/// Splits a value with a length of 3 bytes from the start of `bytes`.
-fn split_value(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+/// Reads a value with a 3-byte length prefix from the start of `bytes`. Returns the value and the remaining bytes.
+fn split_length_prefixed_value(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let (&[high, middle, low], rest) = bytes.split_first_chunk()?;
     rest.split_at_checked(u32::from_be_bytes([0, high, middle, low]) as usize)
 }
@@ -100,9 +101,9 @@ pub fn handshake(stream: &mut (impl Read + Write), hello: &[u8]) -> Result<Hands
         match read_message(stream, &mut buffer) {
             Ok((SERVER_HELLO, body)) => version = version_name(&body)?,
             Ok((CERTIFICATE, body)) => chain = parse_chain(&body).context("the certificate list is malformed")?,
-            Ok((SERVER_HELLO_DONE, _)) => break Ending::Legacy(version),
+            Ok((SERVER_HELLO_DONE, _)) => break HandshakeEnding::Legacy(version),
             Ok(_) => {}
-            Err(error) => break Ending::Failed(modern::describe(&error)),
+            Err(error) => break HandshakeEnding::Failed(modern::describe(&error)),
         }
     };
     if chain.is_empty() {
@@ -119,22 +120,22 @@ fn version_name(server_hello: &[u8]) -> Result<&'static str> {
 }
 
 fn parse_chain(message: &[u8]) -> Option<Vec<Vec<u8>>> {
-    let (mut list, _) = split_value(message)?;
+    let (mut list, _) = split_length_prefixed_value(message)?;
     let mut chain = Vec::new();
     while !list.is_empty() {
-        let (certificate, rest) = split_value(list)?;
+        let (certificate, rest) = split_length_prefixed_value(list)?;
         chain.push(certificate.to_vec());
         list = rest;
     }
     Some(chain)
 }
 
-/// Returns the type and the body of the next handshake message. Messages can span records and share them, so `buffer`
-/// holds the bytes that follow the message.
+/// Returns the type and the body of the next handshake message. A message can span several records, and a record can
+/// contain several messages, so `buffer` keeps the unused bytes for the next call.
 fn read_message(stream: &mut impl Read, buffer: &mut Vec<u8>) -> io::Result<(u8, Vec<u8>)> {
     loop {
         if let Some((&kind, rest)) = buffer.split_first()
-            && let Some((body, rest)) = split_value(rest)
+            && let Some((body, rest)) = split_length_prefixed_value(rest)
         {
             let (body, used) = (body.to_vec(), buffer.len() - rest.len());
             buffer.drain(..used);
@@ -149,7 +150,7 @@ fn read_message(stream: &mut impl Read, buffer: &mut Vec<u8>) -> io::Result<(u8,
         stream.read_exact(&mut record)?;
         match (kind, &record[..]) {
             (HANDSHAKE_RECORD, _) => buffer.extend(&record),
-            // Such as a warning about an unknown server name.
+            // Ignore warning alerts, such as a warning about an unknown server name.
             (_, [WARNING_LEVEL, _]) => {}
             _ => return Err(io::Error::other("the server sent a fatal alert")),
         }
@@ -166,7 +167,7 @@ mod tests {
         [&[kind][..], &TLS_1_0, &with_length(2, body)].concat()
     }
 
-    /// A server hello and two certificates, in records of 5 bytes, after a warning.
+    /// Returns a warning alert, followed by a server hello and two certificates that are split into records of 5 bytes.
     fn records_up_to_the_certificates() -> Vec<u8> {
         let list = with_length(3, &[with_length(3, b"leaf"), with_length(3, b"ca")].concat());
         let messages =
@@ -181,15 +182,18 @@ mod tests {
         let found =
             handshake(&mut Script::new([records_up_to_the_certificates(), done].concat()), &[]).expect("a chain");
         assert_eq!(found.chain, [b"leaf".to_vec(), b"ca".to_vec()]);
-        assert!(matches!(found.ending, Ending::Legacy("TLS 1.0")));
+        assert!(matches!(found.ending, HandshakeEnding::Legacy("TLS 1.0")));
     }
 
     #[test]
-    fn a_disconnect_is_an_error_before_the_certificates_and_a_failed_ending_after_them() {
+    fn a_disconnect_is_an_error_unless_the_certificates_were_already_received() {
         let records = records_up_to_the_certificates();
         for length in 0..records.len() {
             assert!(handshake(&mut Script::new(&records[..length]), &[]).is_err(), "{length}");
         }
-        assert!(matches!(handshake(&mut Script::new(records), &[]).expect("a chain").ending, Ending::Failed(_)));
+        assert!(matches!(
+            handshake(&mut Script::new(records), &[]).expect("a chain").ending,
+            HandshakeEnding::Failed(_)
+        ));
     }
 }

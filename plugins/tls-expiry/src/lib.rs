@@ -48,17 +48,17 @@ fn default_critical_days() -> f64 {
 struct Handshake {
     /// The certificates, starting with the server's own.
     chain: Vec<Vec<u8>>,
-    ending: Ending,
+    ending: HandshakeEnding,
 }
 
 /// What happened after the server had sent its certificates.
-enum Ending {
+enum HandshakeEnding {
     Normal,
     /// The server asked for a client certificate, and then ended the handshake because the check has none.
     NeedsClientCertificate,
-    /// The server did its part of a handshake with old settings, in this protocol version.
+    /// The server sent all its hello messages in a legacy handshake. The string names the protocol version.
     Legacy(&'static str),
-    /// The server broke off the handshake, so its clients probably cannot connect either.
+    /// The server aborted the handshake, so other clients probably cannot connect either.
     Failed(String),
 }
 
@@ -84,12 +84,12 @@ fn run(config: Config) -> Result<Outcome> {
     }
     let mut outcome = expiry_outcome(&config, &name, days_until(certificate.end));
     match ending {
-        Ending::Normal => {}
-        Ending::NeedsClientCertificate => outcome.output += "; the server requires a client certificate",
-        Ending::Legacy(version) => {
+        HandshakeEnding::Normal => {}
+        HandshakeEnding::NeedsClientCertificate => outcome.output += "; the server requires a client certificate",
+        HandshakeEnding::Legacy(version) => {
             outcome.output += &format!("; read with {version}, because a modern handshake failed")
         }
-        Ending::Failed(cause) => {
+        HandshakeEnding::Failed(cause) => {
             outcome.status = outcome.status.max(Status::Warning);
             outcome.output += &format!("; but the handshake then failed: {cause}");
         }
@@ -110,7 +110,8 @@ fn expiry_outcome(config: &Config, name: &str, days: f64) -> Outcome {
     outcome.gauge("days_left", days)
 }
 
-/// Tries ever older handshakes, each on a new connection, until the server sends its certificates.
+/// Tries the handshake variants from the newest to the oldest until the server sends its certificates. Each attempt
+/// uses a new connection.
 fn fetch_certificates(config: &Config) -> Result<Handshake> {
     let host = config.address.rsplit_once(':').context("address must be host:port")?.0.trim_matches(['[', ']']);
     let name = ServerName::try_from(config.server_name.as_deref().unwrap_or(host).to_owned());

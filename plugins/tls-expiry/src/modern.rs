@@ -11,11 +11,11 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::sign::CertifiedKey;
 use rustls::{ClientConfig, ClientConnection, DigitallySignedStruct, Error, SignatureScheme};
 
-use crate::{Ending, Handshake};
+use crate::{Handshake, HandshakeEnding};
 
 /// Performs the handshake. Fails if the server has sent no certificates, or needs something that rustls lacks.
 pub fn handshake(stream: &mut (impl Read + Write), name: ServerName<'static>) -> Result<Handshake> {
-    let recorder = Arc::new(Recorder::default());
+    let recorder = Arc::new(HandshakeRecorder::default());
     let config = ClientConfig::builder_with_provider(Arc::new(rustls_rustcrypto::provider()))
         .with_safe_default_protocol_versions()?
         .dangerous()
@@ -28,21 +28,24 @@ pub fn handshake(stream: &mut (impl Read + Write), name: ServerName<'static>) ->
     }
     let ending = match result {
         Ok(()) => {
-            // Some devices keep their only connection open unless it is closed properly.
+            // Close the connection properly, because some devices accept only one connection at a time and would
+            // otherwise keep this connection open.
             connection.send_close_notify();
             let _ = connection.write_tls(stream);
-            Ending::Normal
+            HandshakeEnding::Normal
         }
         Err(error) if recorder.chain.get().is_none() || is_raised_by_rustls(&error) => {
             return Err(anyhow!(describe(&error)));
         }
-        Err(_) if recorder.is_client_certificate_requested.load(Ordering::Relaxed) => Ending::NeedsClientCertificate,
-        Err(error) => Ending::Failed(describe(&error)),
+        Err(_) if recorder.is_client_certificate_requested.load(Ordering::Relaxed) => {
+            HandshakeEnding::NeedsClientCertificate
+        }
+        Err(error) => HandshakeEnding::Failed(describe(&error)),
     };
     Ok(Handshake { chain: recorder.chain.get().cloned().unwrap_or_default(), ending })
 }
 
-/// Whether this side ended the handshake, for example because the server chose an unsupported curve.
+/// Whether the local rustls client ended the handshake, for example because the server chose an unsupported curve.
 fn is_raised_by_rustls(error: &io::Error) -> bool {
     tls_error(error).is_some_and(|error| !matches!(error, Error::AlertReceived(_)))
 }
@@ -67,12 +70,12 @@ pub fn describe(error: &io::Error) -> String {
 /// Accepts any chain and any signature, and records what the server has sent. Without a trusted CA, a valid signature
 /// would prove nothing.
 #[derive(Debug, Default)]
-struct Recorder {
+struct HandshakeRecorder {
     chain: OnceLock<Vec<Vec<u8>>>,
     is_client_certificate_requested: AtomicBool,
 }
 
-impl ServerCertVerifier for Recorder {
+impl ServerCertVerifier for HandshakeRecorder {
     fn verify_server_cert(
         &self,
         leaf: &CertificateDer<'_>,
@@ -121,7 +124,7 @@ impl ServerCertVerifier for Recorder {
     }
 }
 
-impl ResolvesClientCert for Recorder {
+impl ResolvesClientCert for HandshakeRecorder {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
         self.is_client_certificate_requested.store(true, Ordering::Relaxed);
         None

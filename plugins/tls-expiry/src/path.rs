@@ -5,16 +5,17 @@
 
 use crate::certificate::{Certificate, Name};
 
-/// The number of certificates that are considered. Real chains have at most a handful.
+/// The maximum number of certificates to consider in a chain. Real chains have at most a handful.
 const CHAIN_LENGTH_MAX: usize = 16;
 
-/// Whether Mozilla's list of roots has this name.
+/// Whether a CA in Mozilla's list of root certificates has this subject name.
 pub fn is_public_root(name: Name<'_>) -> bool {
     webpki_roots::TLS_SERVER_ROOTS.iter().any(|root| name.matches(Name(root.subject.as_ref())))
 }
 
-/// Returns the index of the first certificate to expire on the path that lasts longest. A certificate that is not valid
-/// yet counts as expired. A path ends at a certificate whose issuer is a root, is missing, or is the subject itself.
+/// Returns the index of the certificate that expires first on the longest-lasting certification path. A certificate
+/// that is not valid yet counts as expired. A path ends at a certificate that is self-issued, or whose issuer is a root
+/// or is missing from `chain`.
 pub fn limiting_certificate(chain: &[Certificate<'_>], now: i64, is_root: impl Fn(Name<'_>) -> bool) -> Option<usize> {
     let chain = &chain[..chain.len().min(CHAIN_LENGTH_MAX)];
     let issuers_of = |certificate: &Certificate<'_>| -> Vec<usize> {
@@ -27,7 +28,8 @@ pub fn limiting_certificate(chain: &[Certificate<'_>], now: i64, is_root: impl F
     };
     let issuers: Vec<_> = chain.iter().map(issuers_of).collect();
     let lasts_until = |index: &usize| if chain[*index].start > now { now - 1 } else { chain[*index].end };
-    // After n rounds, `limits` holds each certificate's result for paths of n steps.
+    // After n iterations, `limits[i]` is the index of the limiting certificate for paths that start at certificate `i`
+    // and have at most n steps.
     let mut limits: Vec<usize> = (0..chain.len()).collect();
     for _ in 1..chain.len() {
         let limit_of = |index: usize| {
@@ -54,34 +56,35 @@ mod tests {
         Certificate { subject: name(subject), issuer: name(issuer), start: -100, end }
     }
 
-    /// Returns the limiting index in a chain that starts with a certificate from `ca` that ends at 50.
+    /// Returns the index of the limiting certificate in a chain of a leaf certificate followed by `others`. The leaf is
+    /// issued by `ca` and expires at time 50.
     fn limit(others: impl IntoIterator<Item = Certificate<'static>>) -> Option<usize> {
         let chain: Vec<_> = [certificate("leaf", "ca", 50)].into_iter().chain(others).collect();
         limiting_certificate(&chain, 0, |name| name.short() == "trusted")
     }
 
     #[test]
-    fn a_ca_on_the_only_path_limits_the_validity() {
+    fn a_ca_certificate_limits_the_validity_period_if_no_path_avoids_it() {
         assert_eq!(limit([certificate("root", "root", 10), certificate("CA", "root", 90)]), Some(1));
         assert_eq!(limit([certificate("ca", "trusted", -1)]), Some(1));
         assert_eq!(limit([Certificate { start: 5, ..certificate("ca", "trusted", 90) }]), Some(1));
     }
 
     #[test]
-    fn an_expired_certificate_that_the_path_does_not_need_is_ignored() {
+    fn an_expired_certificate_is_ignored_if_the_path_does_not_need_it() {
         assert_eq!(limit([certificate("other", "root", -1)]), Some(0));
         assert_eq!(limit([certificate("ca", "root", -1), certificate("ca", "root", 90)]), Some(0));
         assert_eq!(limit([certificate("ca", "trusted", 90), certificate("trusted", "old", -1)]), Some(0));
     }
 
     #[test]
-    fn the_path_that_lasts_longest_counts() {
+    fn the_limiting_certificate_is_taken_from_the_path_that_expires_last() {
         let others = [certificate("ca", "old", 90), certificate("old", "old", -1), certificate("ca", "new", 40)];
         assert_eq!(limit(others), Some(3));
     }
 
     #[test]
-    fn cas_that_sign_each_other_do_not_cause_a_loop() {
+    fn mutually_cross_signed_ca_certificates_do_not_cause_a_loop() {
         assert_eq!(limit([certificate("ca", "other", 90), certificate("other", "ca", 20)]), Some(2));
     }
 }

@@ -11,7 +11,7 @@ use crate::modern::describe;
 /// The maximum number of characters that an error quotes from the server.
 const QUOTED_CHARS_MAX: usize = 200;
 
-/// An LDAP extended request with message ID 1 and the name of StartTLS (RFC 4511, section 4.14).
+/// An LDAP extended request for StartTLS, with message ID 1 (RFC 4511, section 4.14).
 const LDAP_REQUEST: &[u8] = b"\x30\x1d\x02\x01\x01\x77\x18\x80\x161.3.6.1.4.1.1466.20037";
 
 /// PostgreSQL's `SSLRequest`.
@@ -28,9 +28,10 @@ pub enum Protocol {
     Postgres,
 }
 
-/// Returns when the server expects the TLS handshake.
+/// Asks the server to switch to TLS. After a successful return, the server expects the TLS handshake.
 pub fn request_tls(stream: &mut Bounded<impl Read + Write>, protocol: Protocol) -> Result<()> {
-    // Each step is a command, and the start of the reply that accepts it. The first reply is the greeting.
+    // Each step is a command and the prefix of a successful reply. The first step sends nothing and reads the server's
+    // greeting.
     let steps: &[(&str, &str)] = match protocol {
         Protocol::Smtp => &[("", "220"), ("EHLO lictor.invalid\r\n", "250"), ("STARTTLS\r\n", "220")],
         Protocol::Imap => &[("", "* OK"), ("a STARTTLS\r\n", "a OK")],
@@ -59,7 +60,8 @@ fn read_reply(stream: &mut Bounded<impl Read + Write>, follows_command: bool) ->
     while follows_command && line.starts_with("* ") {
         line = read_line(stream)?;
     }
-    // In SMTP and FTP, `220-` starts a reply of several lines, and the same code without the hyphen ends it.
+    // In SMTP and FTP, a code with a hyphen, such as `220-`, starts a multiline reply. The last line of that reply has
+    // the same code without the hyphen.
     if line.get(3..4) == Some("-") {
         let code = line[..3].to_owned();
         while !line.starts_with(&code) || line.get(3..4) == Some("-") {
@@ -135,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_is_an_error() {
+    fn a_refused_starttls_request_is_an_error() {
         let cases: [(Protocol, &[u8], &str); 4] = [
             (Protocol::Smtp, b"220 ready\r\n250 mail\r\n454 no TLS\r\n", "\"454 no TLS\""),
             (Protocol::Imap, b"* OK ready\r\n", "closed the connection"),

@@ -1,7 +1,8 @@
 //! Alertmanager's API v2. An alert is identified by its labels, and fires until its end time.
 //!
-//! A firing alert has an end time in the far future, so that an outage of the uplink does not look like a recovery. The
-//! recovery moves that end time to the past. Alertmanager forgets its alerts when it restarts, so they are repeated.
+//! A firing alert has an end time in the far future, so that an outage of the uplink does not look like a recovery. A
+//! recovery notification moves that end time to the past. Alertmanager loses its alerts when it restarts, so the
+//! notifier sends the open alerts again periodically.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -18,8 +19,8 @@ const FIRING_ALERT_END_MS: u64 = 7_258_118_400_000;
 pub fn deliver(request: &Request, notification: &Notification) -> Result<()> {
     let end_ms = notification.occurred_at_ms;
     let response = send_json(request.clone(), &build_alerts_payload(notification, end_ms))?;
-    // Alertmanager keeps the later end time if the new end time is still in the future by its own clock. The alert
-    // would then fire forever, so send it again with Alertmanager's current time.
+    // If the new end time is in the future according to Alertmanager's clock, Alertmanager keeps the previous, later
+    // end time. The alert would then fire forever, so send it again with Alertmanager's current time as the end time.
     if let Some(receiver_ms) = parse_date_header_ms(&response).filter(|receiver_ms| *receiver_ms < end_ms)
         && severity_of_resolved_alert(notification).is_some()
     {
@@ -33,8 +34,8 @@ pub fn repeat(request: Request, alerts: &[OpenAlert]) -> Result<()> {
     send_json(request, &payload).map(drop)
 }
 
-/// Returns the severity of the alert that this notification ends, if any. The severity is a label, so a change of
-/// severity ends one Alertmanager alert and starts another.
+/// If this notification resolves an alert, returns that alert's severity. The severity is a label, so a change of
+/// severity resolves one Alertmanager alert and starts another.
 fn severity_of_resolved_alert(notification: &Notification) -> Option<Severity> {
     match notification.event {
         Event::Recovery => Some(notification.severity),
@@ -55,7 +56,7 @@ fn build_alerts_payload(notification: &Notification, end_ms: u64) -> Value {
     let current = with_severity(notification.severity);
     let firing = match notification.event {
         Event::Failure => Some(build_alert_with_end(&current, FIRING_ALERT_END_MS)),
-        // An alert without times ends after Alertmanager's resolve_timeout.
+        // Set no start or end time, so that the test alert ends after Alertmanager's `resolve_timeout`.
         Event::Test => Some(build_alert("LictorTest", &current)),
         Event::Recovery => None,
     };
@@ -72,8 +73,9 @@ fn build_alert_with_end(alert: &OpenAlert, end_ms: u64) -> Value {
 
 fn build_alert(name: &str, alert: &OpenAlert) -> Value {
     let mut labels = json!({"alertname": name, "severity": alert.severity});
-    // A configured label may replace the alert's name, but not its severity. If the severity were constant, the old and
-    // new alerts would have the same labels, and an update would end the alert that it starts.
+    // A configured label may replace the alert's name, but not its severity. A change of severity ends the old alert
+    // and starts a new alert. If the configuration overrode the severity, the two alerts would have the same labels, so
+    // ending the old alert would also end the new alert.
     for (name, value) in alert.labels.iter().filter(|(name, _)| name != "severity") {
         labels[name] = value.as_str().into();
     }

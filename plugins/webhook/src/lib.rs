@@ -22,8 +22,8 @@ use receiver::{send_body, send_json};
 /// request timeout error instead of a wall time error.
 const TIMEOUT_SECONDS: u64 = 8;
 
-/// The default time between repeats of the open alerts. Prometheus uses the same.
-const REPEAT_SECONDS: u32 = 60;
+/// The default time between repeats of the open alerts. Prometheus uses the same interval.
+const REPEAT_INTERVAL_SECONDS_DEFAULT: u32 = 60;
 
 const OMITTED_OUTPUT: &str = "(The output is omitted, because the receiver rejected it.)";
 
@@ -64,7 +64,8 @@ fn notify(config: Config, mut notification: Notification) -> Result<()> {
     let request = config.request()?.header("idempotency-key", &notification.id);
     config.add_labels(&mut notification.labels)?;
     let mut result = deliver(config.format, &request, &notification);
-    // Check output is the usual reason for a rejection, and an alert without it is better than none.
+    // If the receiver rejects the message, retry without the check output. The output is the usual reason for a
+    // rejection, and an alert without output is better than no alert.
     if result.as_ref().is_err_and(receiver::is_rejection) && !format_check_outputs(&notification).is_empty() {
         notification.checks.iter_mut().for_each(|check| check.output = OMITTED_OUTPUT.to_owned());
         result = deliver(config.format, &request, &notification);
@@ -83,9 +84,9 @@ fn deliver(format: Format, request: &Request, notification: &Notification) -> Re
     }
 }
 
-/// Only Alertmanager gets repeats. In a chat, each would be another message.
+/// Sends the open alerts again, but only to Alertmanager. In a chat, each repeat would appear as another message.
 fn repeat(config: Config, mut alerts: Vec<OpenAlert>) -> Result<Option<u32>> {
-    let seconds = config.repeat_seconds.unwrap_or(REPEAT_SECONDS);
+    let seconds = config.repeat_seconds.unwrap_or(REPEAT_INTERVAL_SECONDS_DEFAULT);
     if config.format != Format::Alertmanager || seconds == 0 {
         return Ok(None);
     }
@@ -95,7 +96,8 @@ fn repeat(config: Config, mut alerts: Vec<OpenAlert>) -> Result<Option<u32>> {
 }
 
 impl Config {
-    /// Adds the configured labels. The agent's labels identify the alert, so they are not replaced.
+    /// Adds the configured labels to `labels`. Never replaces a label that the agent has set, because the agent's
+    /// labels identify the alert.
     fn add_labels(&self, labels: &mut Vec<(String, String)>) -> Result<()> {
         for (name, value) in &self.labels {
             let is_valid = name.starts_with(|first: char| !first.is_ascii_digit())

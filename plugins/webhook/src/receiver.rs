@@ -1,4 +1,4 @@
-//! Sends a request, and decides from an error response when to try again.
+//! Sends requests to the receiver. If the response is an error, uses the response to decide when to retry.
 
 use std::fmt;
 use std::time::{Duration, SystemTime};
@@ -11,7 +11,7 @@ use serde_json::Value;
 /// because the agent cannot recognize and redact a partial secret.
 const QUOTED_RESPONSE_BYTES_MAX: usize = 300;
 
-/// What nginx, Go and Apache say with status 400 if the URL should start with `https`.
+/// Phrases that nginx, Go and Apache put in a 400 response when they receive a plain HTTP request on an HTTPS port.
 const WRONG_SCHEME_PHRASES: [&str; 3] =
     ["request was sent to HTTPS port", "HTTP request to an HTTPS server", "plain HTTP to an SSL-enabled server"];
 
@@ -42,8 +42,8 @@ pub fn send_body(request: Request, body: String) -> Result<Response> {
     if (200..300).contains(&response.status) { Ok(response) } else { Err(ErrorResponse(response).into()) }
 }
 
-/// Whether the receiver objects to the message itself. Other statuses, such as 401, 403 and 404, concern every message,
-/// and an operator can repair their cause.
+/// Whether the receiver rejected the content of this particular message. Statuses such as 401, 403 and 404 do not
+/// count, because they affect every message and an operator can fix their cause.
 pub fn is_rejection(error: &Error) -> bool {
     error.downcast_ref().is_some_and(|ErrorResponse(response)| {
         let text = response.text();
@@ -62,7 +62,8 @@ pub fn schedule_retry(error: &Error) {
     }
 }
 
-/// Reads `Retry-After`. A date is compared with the receiver's clock if possible, because the agent's may be wrong.
+/// Returns the delay that the `Retry-After` header requests. If the header contains a date, the delay is computed from
+/// the receiver's clock if possible, because the agent's clock may be wrong.
 fn requested_delay(response: &Response) -> Option<Duration> {
     let value = header(response, "retry-after")?;
     if let Ok(seconds) = value.parse() {
@@ -92,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_objection_to_the_message_is_a_rejection() {
+    fn only_an_error_about_the_message_content_counts_as_a_rejection() {
         let rejects = |response| is_rejection(&ErrorResponse(response).into());
         let rejected: Vec<u16> = (300..600).filter(|status| rejects(response(*status, &[], ""))).collect();
         assert_eq!(rejected, [400, 413, 422]);
@@ -101,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn retry_after_is_a_number_of_seconds_or_a_date_on_the_receivers_clock() {
+    fn retry_after_is_parsed_as_seconds_or_as_a_date_relative_to_the_date_header() {
         for (value, expected_ms) in [
             ("120", Some(120_000)),
             ("0.5", Some(500)),

@@ -41,7 +41,7 @@ pub mod renderer {
     });
 }
 
-/// The export of a notifier, and the import with which it controls retries.
+/// The interface that a notifier exports, and the interface that it imports to control retries.
 pub mod notifier {
     wit_bindgen::generate!({
         inline: "package lictor:sdk; world of-notifier { import lictor:plugin/delivery@1.2.0; export lictor:plugin/notifier@1.2.0; }",

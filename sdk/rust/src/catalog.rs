@@ -14,14 +14,14 @@ pub fn passing(service: &str, tag: &str) -> Result<Vec<Instance>> {
     instances(service, tag, true, "")
 }
 
-/// Returns the instances of a service. Filters by `tag` unless it is empty, and to passing instances if `passing` is
-/// set. An empty `datacenter` means the agent's own datacenter.
+/// Returns the instances of a service. If `tag` is not empty, returns only instances with that tag. If `passing` is
+/// set, returns only passing instances. An empty `datacenter` means the agent's own datacenter.
 ///
 /// # Errors
 /// No server is reachable, or the token is not authorized to read the service.
 pub fn instances(service: &str, tag: &str, passing: bool, datacenter: &str) -> Result<Vec<Instance>> {
     wit::instances(service, tag, passing, datacenter)
-        .map_err(|failure| explain(&format!("service `{service}`"), failure))
+        .map_err(|failure| explain_read_failure(&format!("service `{service}`"), failure))
 }
 
 /// Returns all services with their tags, sorted.
@@ -29,7 +29,7 @@ pub fn instances(service: &str, tag: &str, passing: bool, datacenter: &str) -> R
 /// # Errors
 /// No server is reachable.
 pub fn services(datacenter: &str) -> Result<Vec<(String, Vec<String>)>> {
-    wit::services(datacenter).map_err(|failure| explain("services", failure))
+    wit::services(datacenter).map_err(|failure| explain_read_failure("services", failure))
 }
 
 /// Returns all nodes, sorted by name.
@@ -37,7 +37,7 @@ pub fn services(datacenter: &str) -> Result<Vec<(String, Vec<String>)>> {
 /// # Errors
 /// No server is reachable.
 pub fn nodes(datacenter: &str) -> Result<Vec<Node>> {
-    wit::nodes(datacenter).map_err(|failure| explain("nodes", failure))
+    wit::nodes(datacenter).map_err(|failure| explain_read_failure("nodes", failure))
 }
 
 /// Returns a KV entry, or `None` if the key does not exist.
@@ -45,7 +45,7 @@ pub fn nodes(datacenter: &str) -> Result<Vec<Node>> {
 /// # Errors
 /// No server is reachable, or the token is not authorized to read the key.
 pub fn key(path: &str) -> Result<Option<Entry>> {
-    wit::key(path, "").map_err(|failure| explain(&format!("key `{path}`"), failure))
+    wit::key(path, "").map_err(|failure| explain_read_failure(&format!("key `{path}`"), failure))
 }
 
 /// Returns the KV entries under `prefix`, sorted by key.
@@ -53,10 +53,10 @@ pub fn key(path: &str) -> Result<Option<Entry>> {
 /// # Errors
 /// No server is reachable, or the token is not authorized to read the keys.
 pub fn tree(prefix: &str) -> Result<Vec<Entry>> {
-    wit::tree(prefix, "").map_err(|failure| explain(&format!("keys below `{prefix}`"), failure))
+    wit::tree(prefix, "").map_err(|failure| explain_read_failure(&format!("keys below `{prefix}`"), failure))
 }
 
-fn explain(what: &str, failure: wit::Failure) -> Error {
+fn explain_read_failure(what: &str, failure: wit::Failure) -> Error {
     match failure {
         wit::Failure::Unavailable(reason) => anyhow!("could not read {what}: {reason}"),
         wit::Failure::Denied(reason) => anyhow!("not authorized to read {what}: {reason}"),

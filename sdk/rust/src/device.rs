@@ -61,7 +61,7 @@ pub(crate) fn io_error(failure: Failure) -> io::Error {
     }
 }
 
-/// Turns a timeout into `None`.
+/// Converts a timeout error into `Ok(None)`.
 pub(crate) fn unless_timed_out<T>(result: Result<T, Failure>) -> io::Result<Option<T>> {
     match result {
         Ok(value) => Ok(Some(value)),

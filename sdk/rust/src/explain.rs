@@ -8,8 +8,8 @@ use crate::Error;
 /// WASI's `EIO`. Every failed read or write of a stream has this number, whatever the cause.
 const STREAM_FAILED: i32 = 29;
 
-/// Formats an error and its causes as one sentence, in which I/O errors are described in plain words. The SDK formats
-/// the errors that a plugin returns with this function.
+/// Formats an error and its causes as one sentence, and describes I/O errors in plain words. The SDK uses this function
+/// for every error that a plugin returns.
 pub fn explain(error: &Error) -> String {
     let causes = error.chain().map(|cause| cause.downcast_ref().map_or_else(|| cause.to_string(), explain_io_error));
     causes.collect::<Vec<_>>().join(": ")
@@ -31,7 +31,7 @@ fn explain_io_error(error: &io::Error) -> String {
     sentence.to_owned()
 }
 
-/// Formats an error in lower case and without its number, if it is an operating system error.
+/// Formats an I/O error. An operating system error is converted to lower case, and its error number is removed.
 pub(crate) fn without_error_number(error: &io::Error) -> String {
     let text = error.to_string();
     match (error.raw_os_error(), text.rsplit_once(" (os error ")) {
@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn io_errors_are_described_without_numbers() {
+    fn io_errors_are_described_without_os_error_codes() {
         let cases = [
             (io::Error::from_raw_os_error(STREAM_FAILED), "the connection was reset, or a read or write failed"),
             (

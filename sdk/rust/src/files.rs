@@ -1,5 +1,5 @@
-//! Reads files below `allow.directories`. If a path is not granted, the error names the missing grant, which a
-//! `std::fs` error does not.
+//! Reads files under the directories in `allow.directories`. If a path is not granted, these functions return an error
+//! that names the missing grant, which `std::fs` does not do.
 
 use std::fs::{self, File};
 use std::io::{self, Read};

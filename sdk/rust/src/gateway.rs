@@ -6,8 +6,9 @@ use std::time::Duration;
 use crate::bindings::capabilities::lictor::plugin::gateway;
 use crate::device::{Channel, io_error, milliseconds};
 
-/// Waits up to `wait` until no other run of the agent has such a connection to `HOST:PORT`, and then connects. Other
-/// runs wait until the channel is dropped. `timeout` limits connecting, and is also the channel's initial timeout.
+/// Opens an exclusive connection to `HOST:PORT`. If another plugin run on this agent has an exclusive connection to
+/// that address, first waits up to `wait` for it to close. Other runs then wait until the returned channel is dropped.
+/// `timeout` limits the time to connect, and is also the channel's initial timeout.
 ///
 /// # Errors
 /// The address is not granted, stays in use or is not reachable.

@@ -12,7 +12,7 @@ use wasip2::io::streams::StreamError;
 use crate::{Context, Result, anyhow, bail, redirect};
 
 /// The maximum number of request body bytes per stream write.
-const WRITE_MAX: usize = 4096;
+const WRITE_BYTES_MAX: usize = 4096;
 /// The maximum number of redirects per request. Each one counts against `limits.sockets`, which is 8 by default.
 const REDIRECTS_MAX: usize = 5;
 
@@ -110,17 +110,18 @@ impl Request {
         self.exchange().with_context(|| format!("could not request {url}"))
     }
 
-    /// Like [`Request::send`], but follows up to 5 redirects. `allow.urls` must grant each target. Another server gets
-    /// none of the request's headers except `Content-Type` and `Accept`, because they may contain credentials.
+    /// Like [`Request::send`], but follows up to 5 redirects. `allow.urls` must grant each target. After a redirect to
+    /// another server, the request keeps only its `Content-Type` and `Accept` headers, because other headers may
+    /// contain credentials.
     ///
     /// # Errors
-    /// As [`Request::send`], or there are too many redirects.
+    /// Fails in the same cases as [`Request::send`], and also if there are too many redirects.
     pub fn send_following_redirects(mut self) -> Result<Response> {
         let first = self.url.clone();
         for redirects in 0..=REDIRECTS_MAX {
             let response = self.exchange().with_context(|| match redirects {
                 0 => format!("could not request {first}"),
-                // The query may contain a session token.
+                // Omit the URL's query from the error, because it may contain a session token.
                 _ => format!("could not follow the redirect from {first} to {}", redirect::without_query(&self.url)),
             })?;
             let Some(location) = response.redirect_location() else { return Ok(response) };
@@ -129,7 +130,7 @@ impl Request {
         bail!("{first} redirects more than {REDIRECTS_MAX} times")
     }
 
-    /// Turns this request into the one that follows a redirect.
+    /// Modifies this request so that it can be sent to the target of a redirect.
     fn redirect(&mut self, status: u16, target: String) {
         if !redirect::is_same_server(&self.url, &target) {
             self.headers.retain(|(name, _)| name == "content-type" || name == "accept");
@@ -141,7 +142,8 @@ impl Request {
         self.url = target;
     }
 
-    /// Returns the headers to send. Without `Content-Length` the body would be chunked, which many devices reject.
+    /// Returns the headers to send, adding `Content-Length` if necessary. Without that header, the body would use
+    /// chunked encoding, which many devices reject.
     fn headers_with_length(&self) -> Vec<(String, Vec<u8>)> {
         let mut headers = self.headers.clone();
         let has_body = !self.body.is_empty() || !matches!(self.method.as_str(), "GET" | "HEAD");
@@ -154,11 +156,13 @@ impl Request {
     fn exchange(&self) -> Result<Response> {
         let request = self.prepare()?;
         let body = request.body().map_err(|()| anyhow!("could not open the request body"))?;
-        let answer = outgoing_handler::handle(request, Some(options(self.timeout)?)).map_err(explain)?;
-        // A failed connection also makes writing the body fail, but only the response's error explains the cause.
+        let answer = outgoing_handler::handle(request, Some(options(self.timeout)?)).map_err(explain_error_code)?;
+        // Check this result only after the response has arrived. A failed connection also makes writing the body fail,
+        // but only the response's error explains the cause.
         let sent = send_body(body, &self.body);
         answer.subscribe().block();
-        let response = answer.get().and_then(Result::ok).ok_or_else(|| anyhow!("no answer"))?.map_err(explain)?;
+        let response =
+            answer.get().and_then(Result::ok).ok_or_else(|| anyhow!("no answer"))?.map_err(explain_error_code)?;
         if response.status() < 300 {
             sent?;
         }
@@ -217,13 +221,13 @@ fn options(timeout: Duration) -> Result<RequestOptions> {
 fn send_body(body: OutgoingBody, bytes: &[u8]) -> Result<()> {
     if !bytes.is_empty() {
         let stream = body.write().map_err(|()| anyhow!("could not write the request body"))?;
-        for part in bytes.chunks(WRITE_MAX) {
+        for part in bytes.chunks(WRITE_BYTES_MAX) {
             stream
                 .blocking_write_and_flush(part)
                 .map_err(|error| anyhow!("could not send the request body: {error}"))?;
         }
     }
-    OutgoingBody::finish(body, None).map_err(explain)
+    OutgoingBody::finish(body, None).map_err(explain_error_code)
 }
 
 fn receive(response: &IncomingResponse, body_max: usize) -> Result<Response> {
@@ -243,17 +247,18 @@ fn receive(response: &IncomingResponse, body_max: usize) -> Result<Response> {
     Ok(Response { status, headers, body })
 }
 
-/// Explains a failed read of the response body, for which the agent provides a description but no error code.
+/// Converts the agent's `description` of a failed read of the response body into a readable error. The agent provides
+/// no error code for such a failure.
 fn explain_body_error(description: &str) -> crate::Error {
     match description.lines().next().unwrap_or_default() {
         "incomplete HTTP response" => anyhow!("the server closed the connection before its response was complete"),
-        "HTTP protocol error" => explain(ErrorCode::HttpProtocolError),
-        "connection read timeout" => explain(ErrorCode::ConnectionReadTimeout),
+        "HTTP protocol error" => explain_error_code(ErrorCode::HttpProtocolError),
+        "connection read timeout" => explain_error_code(ErrorCode::ConnectionReadTimeout),
         other => anyhow!("the response was interrupted: {other}"),
     }
 }
 
-fn explain(error: ErrorCode) -> crate::Error {
+fn explain_error_code(error: ErrorCode) -> crate::Error {
     match error {
         ErrorCode::HttpRequestDenied => {
             anyhow!("access to the URL is not granted: add the URL to the plugin's allow.urls")
@@ -285,7 +290,7 @@ mod tests {
     use super::{Request, split};
 
     #[test]
-    fn every_request_that_can_have_a_body_states_its_length() {
+    fn content_length_is_sent_if_the_method_can_have_a_body() {
         for (method, body, length) in [("POST", "abc", Some("3")), ("DELETE", "", Some("0")), ("GET", "", None)] {
             let headers = Request::new(method, "http://a/").body(body).headers_with_length();
             assert_eq!(headers.first().map(|(_, value)| &value[..]), length.map(str::as_bytes), "{method}");
@@ -293,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn a_redirect_keeps_the_body_only_for_status_307_and_308() {
+    fn a_redirected_post_keeps_its_body_only_for_status_307_and_308() {
         for (status, method, body) in [(301, "GET", ""), (303, "GET", ""), (307, "POST", "x"), (308, "POST", "x")] {
             let mut request = Request::new("POST", "http://a/").body("x");
             request.redirect(status, "http://a/b".to_owned());

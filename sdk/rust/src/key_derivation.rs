@@ -1,4 +1,5 @@
-//! Derives keys from passwords. The agent does the hashing, which in a plugin can exceed the default CPU limit.
+//! Derives keys from passwords. The agent does the hashing, because hashing inside a plugin can exceed the default CPU
+//! limit.
 
 use std::io;
 
@@ -6,7 +7,7 @@ use crate::bindings::capabilities::lictor::plugin::key_derivation;
 pub use crate::bindings::capabilities::lictor::plugin::key_derivation::Algorithm;
 use crate::device::io_error;
 
-/// Returns the hash of `length` bytes that consist of repetitions of `password`, as SNMPv3 requires.
+/// Repeats `password` to fill `length` bytes and returns the hash of those bytes, as SNMPv3 requires.
 ///
 /// # Errors
 /// The password is empty or exceeds 64 KiB.

@@ -135,10 +135,11 @@ macro_rules! notifier {
     };
 }
 
-/// Lets this component's notifier send open alerts again, for a receiver that forgets them.
+/// Lets this component's notifier resend the open alerts periodically, for receivers that do not store alerts
+/// permanently.
 ///
 /// `repeat` is a function from a config and a `Vec` of [`notify::OpenAlert`] to `Result<Option<u32>>`. It returns the
-/// seconds until the next round, or `None` without sending anything if the config needs no repeats.
+/// number of seconds until the next repeat. If the config needs no repeats, it sends nothing and returns `None`.
 #[macro_export]
 macro_rules! repeater {
     (repeat: $repeat:path $(,)?) => {

@@ -1,4 +1,4 @@
-//! The input of a notifier, and its control over retries. See [`notifier!`](crate::notifier).
+//! The input types of a notifier, and the functions that control retries. See [`notifier!`](crate::notifier).
 
 use std::time::Duration;
 
@@ -8,13 +8,14 @@ pub use crate::bindings::notifier::exports::lictor::plugin::notifier::{AffectedC
 use crate::bindings::notifier::lictor::plugin::delivery;
 pub use crate::bindings::repeater::exports::lictor::plugin::repeater::OpenAlert;
 
-/// If this run returns an error, the agent waits at least `delay` before the next attempt, but no more than an hour.
+/// Tells the agent to wait at least `delay` before the next attempt, if this run returns an error. The agent never
+/// waits longer than an hour.
 pub fn retry_after(delay: Duration) {
     delivery::retry_after(u32::try_from(delay.as_millis().div_ceil(1000)).unwrap_or(u32::MAX));
 }
 
-/// If this run returns an error, the agent drops the message and continues with the next one. Do not call this for an
-/// error that an operator can repair, such as a wrong password or URL.
+/// Tells the agent to drop the current message and continue with the next message, if this run returns an error. Do not
+/// call this function for an error that an operator can repair, such as a wrong password or URL.
 pub fn retry_never() {
     delivery::retry_never();
 }

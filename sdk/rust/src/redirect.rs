@@ -1,6 +1,6 @@
 //! Resolves the target of an HTTP redirect (RFC 3986, section 5).
 
-/// Returns the URL that a `Location` header refers to in a response from the absolute URL `base`.
+/// Resolves a `Location` header to an absolute URL. `base` is the absolute URL of the request that was redirected.
 pub(crate) fn resolve(base: &str, location: &[u8]) -> String {
     let location = escape(location.trim_ascii());
     let location = location.split('#').next().unwrap_or_default();
@@ -25,8 +25,8 @@ pub(crate) fn resolve(base: &str, location: &[u8]) -> String {
     format!("{}://{authority}{}{query}", scheme.to_ascii_lowercase(), remove_dot_segments(path))
 }
 
-/// Whether a request for `to` may carry the credentials of a request for `from`: both have the same origin, or `to` is
-/// the same host with HTTPS instead of HTTP.
+/// Whether a request for `to` may carry the credentials of a request for `from`. This is true if both URLs have the
+/// same origin, or if `to` has the same host and uses HTTPS instead of HTTP.
 pub(crate) fn is_same_server(from: &str, to: &str) -> bool {
     let origin = |url: &str| {
         let (scheme, authority, _) = split(without_query(url));
@@ -55,7 +55,7 @@ fn escape(location: &[u8]) -> String {
     location.iter().map(escape).collect()
 }
 
-/// Applies the `.` and `..` segments of a path. The agent denies paths that contain them.
+/// Resolves the `.` and `..` segments of a path, because the agent denies paths that contain such segments.
 fn remove_dot_segments(path: &str) -> String {
     let mut kept = Vec::new();
     for segment in path.split('/').skip(1) {
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn credentials_follow_a_redirect_only_to_the_same_origin_or_its_https_version() {
+    fn credentials_are_forwarded_only_on_a_same_origin_redirect_or_an_https_upgrade() {
         for (from, to, expected) in [
             ("http://a/", "http://A:80/b", true),
             ("http://a/", "https://a:443/", true),

@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_stop_at_the_limit() {
+    fn a_bounded_stream_cannot_be_read_past_its_size_limit() {
         let mut stream = Bounded::new(Script::new("ab\r\ncdefgh"), 6);
         assert_eq!(stream.line().expect("a line"), "ab");
         assert_eq!(stream.exactly(2).expect("two bytes"), b"cd");

@@ -1,4 +1,4 @@
-//! The thresholds for numbers and conditions for strings that plugin configs share.
+//! Settings that several plugin configs share: thresholds for numbers, and conditions for strings.
 
 use serde::Deserialize;
 
@@ -18,7 +18,7 @@ pub struct Thresholds {
 }
 
 impl Thresholds {
-    /// Returns the status of a value and the threshold that it crossed, if any. NaN is critical.
+    /// Returns the status for `value`, and a description of the crossed threshold, if any. NaN is critical.
     pub fn judge(&self, value: f64) -> (Status, Option<String>) {
         if value.is_nan() {
             return (Status::Critical, Some("not a number".into()));

@@ -48,7 +48,7 @@ impl<T: Read + Write> Connection for T {}
 /// limit bounds reads and writes.
 ///
 /// # Errors
-/// As those functions.
+/// Fails in the same cases as `connect` or `tcp::connect`.
 pub fn connect_optionally(address: &str, use_tls: bool, timeout: Duration) -> Result<Box<dyn Connection>> {
     if !use_tls {
         return Ok(Box::new(tcp::connect(address, timeout)?));

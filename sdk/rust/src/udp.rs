@@ -20,8 +20,9 @@ impl Socket {
         udp::connect(address).map(Socket).map_err(io_error)
     }
 
-    /// Opens a socket that sends to a multicast group from a random port, and receives the unicast replies of any host.
-    /// Without an `interface` such as `eth0`, the routing table selects the interface. Requires `allow.multicast`.
+    /// Opens a socket that sends to a multicast group from a random port, and receives unicast replies from any host.
+    /// `interface` names a network interface such as `eth0`. If it is `None`, the routing table selects the interface.
+    /// Requires `allow.multicast`.
     ///
     /// # Errors
     /// The group is not granted, or the interface does not exist.

@@ -2,7 +2,7 @@
 
 use lictor_plugin::{Outcome, Result, http};
 
-/// The check's `config` block. Keep it in sync with config.schema.json, which the agent uses.
+/// The check's `config` block. Keep it in sync with config.schema.json, which the agent uses for validation.
 #[derive(serde::Deserialize)]
 struct Config {
     url: String,

@@ -25,7 +25,7 @@ lictor_plugin::discoverer! {
 }
 
 fn discover(config: Config) -> Result<Vec<Service>> {
-    // Return an error if the search itself fails. The agent then keeps the services of earlier runs.
+    // Return an error if the discovery request fails. The agent then keeps the services that earlier runs discovered.
     let response = http::get(&config.url)?;
     ensure!(
         response.status == 200,

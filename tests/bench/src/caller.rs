@@ -33,7 +33,8 @@ impl SetupClient {
     /// PUTs a body, and expects the status 200.
     ///
     /// # Errors
-    /// The request failed or returned another status. A status error includes the path and the response.
+    /// The request failed, or the status was not 200. For an unexpected status, the error includes the path and the
+    /// response.
     pub fn put(&mut self, path: &str, body: &[u8]) -> io::Result<Vec<u8>> {
         self.request.clear();
         wire::encode_put(&mut self.request, format_args!("{path}"), body);
@@ -43,7 +44,8 @@ impl SetupClient {
     /// DELETEs a path, and expects the status 200.
     ///
     /// # Errors
-    /// The request failed or returned another status. A status error includes the path and the response.
+    /// The request failed, or the status was not 200. For an unexpected status, the error includes the path and the
+    /// response.
     pub fn delete(&mut self, path: &str) -> io::Result<Vec<u8>> {
         self.request.clear();
         wire::encode_delete(&mut self.request, format_args!("{path}"));
@@ -53,7 +55,8 @@ impl SetupClient {
     /// GETs a path, and expects the status 200.
     ///
     /// # Errors
-    /// The request failed or returned another status. A status error includes the path and the response.
+    /// The request failed, or the status was not 200. For an unexpected status, the error includes the path and the
+    /// response.
     pub fn get(&mut self, path: &str) -> io::Result<Vec<u8>> {
         self.request.clear();
         wire::encode_get(&mut self.request, format_args!("{path}"));

@@ -70,7 +70,7 @@ impl Cluster {
     }
 
     /// Returns a load target that sends requests to one member and measures the whole cluster.
-    pub fn load_target_through<'a>(&'a self, asked: &'a ProcessUnderTest) -> ClusterViaMember<'a> {
+    pub fn target_via_member<'a>(&'a self, asked: &'a ProcessUnderTest) -> ClusterViaMember<'a> {
         ClusterViaMember { cluster: self, asked }
     }
 }

@@ -26,16 +26,17 @@ pub enum WatchMethod {
     Events,
 }
 
-/// A set of watchers. They run until the agent exits, or until their first response after the pool is dropped.
+/// A set of watchers. Each watcher runs until the agent exits, or until it receives a response after the pool has been
+/// dropped.
 pub struct WatcherPool {
     count: usize,
-    /// The number of responses waited for so far.
+    /// The total number of responses that callers have waited for so far.
     counted: usize,
     tally: Arc<ResponseTally>,
 }
 
-/// The response count of all watchers. Only the last expected response wakes the waiting thread. Waking it for each of
-/// 10,000 responses would take CPU time from the two cores being measured.
+/// Counts the responses of all watchers. Only the last expected response wakes the waiting thread. Waking that thread
+/// for each of 10,000 responses would take CPU time from the two cores being measured.
 #[derive(Default)]
 struct ResponseTally {
     seen: Mutex<ResponseCounts>,
@@ -92,7 +93,8 @@ impl WatcherPool {
             let paths: Vec<String> = (first..count).step_by(threads).map(path).collect();
             thread::Builder::new().name("watchers".to_owned()).spawn(move || {
                 if let Err(error) = run_watcher_thread(address, way, paths, &tally) {
-                    // The error is ignored if the agent was stopped on purpose.
+                    // The next wait for responses returns this error. If the benchmark stopped the agent on purpose,
+                    // the error is never read.
                     tally.record_error(error);
                 }
             })?;
@@ -137,7 +139,8 @@ impl Drop for WatcherPool {
     }
 }
 
-/// Runs one thread's watchers. The watchers fail when the agent exits, which is how every benchmark run ends.
+/// Runs one thread's watchers. An error at the end of a benchmark run is expected, because every run ends by stopping
+/// the agent.
 fn run_watcher_thread(
     address: SocketAddr,
     way: WatchMethod,

@@ -47,8 +47,8 @@ impl Client for Resolver {
 }
 
 impl Resolver {
-    /// Waits for the response to the one query in flight. Reads only when the socket is ready and then clears its
-    /// readiness, which avoids a wasted system call.
+    /// Waits for the response to the query in flight. To avoid a wasted system call, reads only when the socket is
+    /// ready, and clears the socket's readiness flag after each read.
     async fn receive(&mut self) -> io::Result<usize> {
         let mut received = Err(Errno::WOULDBLOCK);
         while received == Err(Errno::WOULDBLOCK) {
@@ -79,7 +79,7 @@ pub fn is_answer(packet: &[u8], query: &[u8]) -> bool {
 
 /// Encodes a query with ID 0.
 pub fn encode_query(name: &str, kind: u16) -> Vec<u8> {
-    // Recursion desired, one question.
+    // The header has the "recursion desired" flag and a question count of 1.
     let mut packet = vec![0, 0, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     for label in name.split('.') {
         packet.push(u8::try_from(label.len()).expect("our names have short labels"));

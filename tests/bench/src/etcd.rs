@@ -1,4 +1,4 @@
-//! etcd 3.5: the command line of a server, and the loads of writes and reads.
+//! Benchmark support for etcd 3.5: builds a server's command line, and generates write and read loads.
 //!
 //! Requests use gRPC, as etcd's clients do: a protobuf message after a 5-byte prefix, on one HTTP/2 connection per
 //! client.
@@ -80,7 +80,8 @@ impl<E: Fn(RequestSequence) -> Vec<u8> + 'static> Client for GrpcClient<E> {
     }
 }
 
-/// Encodes a field of bytes. In a `PutRequest` or `RangeRequest`, the key is field 1. A value is field 2.
+/// Encodes a protobuf `bytes` field. The key is field 1 of a `PutRequest` or `RangeRequest`. The value is field 2 of a
+/// `PutRequest`.
 fn encode_field(number: u8, text: &str) -> Vec<u8> {
     let head = [(number << 3) | 2, u8::try_from(text.len()).expect("fields are shorter than 128 bytes")];
     [&head[..], text.as_bytes()].concat()
@@ -90,7 +91,7 @@ fn encode_put(key: &str, turn: u64) -> Vec<u8> {
     [encode_field(1, key), encode_field(2, &format!("{turn:0>VALUE_BYTES$}"))].concat()
 }
 
-/// Adds the prefix of an uncompressed message.
+/// Adds the gRPC prefix for an uncompressed message.
 fn frame(message: &[u8]) -> Bytes {
     let length = u32::try_from(message.len()).expect("messages are small").to_be_bytes();
     [&[0_u8][..], &length[..], message].concat().into()
@@ -111,7 +112,7 @@ pub fn run_etcd_write_load(plan: LoadPlan, target: &impl Target, keys: u64) -> i
 /// Writes `keys` keys, and then runs a load that reads them. Reads are linearizable unless `is_stale` is set.
 ///
 /// # Errors
-/// A write fails, a client cannot connect, or etcd has exited. Errors of reads are reported in the outcome.
+/// A write fails, a client cannot connect, or etcd has exited. Failed reads are reported in the outcome.
 pub fn run_etcd_read_load(plan: LoadPlan, target: &impl Target, keys: u64, is_stale: bool) -> io::Result<Outcome> {
     let address = target.api();
     Builder::new_current_thread().enable_all().build()?.block_on(async {
@@ -141,7 +142,8 @@ async fn open<E>(
     let stream = TcpStream::connect(address).await?;
     stream.set_nodelay(true)?;
     let (connection, driver) = handshake(TokioExecutor::new(), TokioIo::new(stream)).await.map_err(io::Error::other)?;
-    // The task ends with the connection, and any error reaches the pending request.
+    // This task ends when the connection closes. Its result can be dropped, because the pending request also receives
+    // any error.
     tokio::spawn(async move { drop(driver.await) });
     let uri = format!("http://{address}/etcdserverpb.KV/{method}");
     Ok(GrpcClient { number, uri, connection, response_bytes_min, encode })

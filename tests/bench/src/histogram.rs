@@ -1,7 +1,7 @@
 //! A latency histogram.
 //!
-//! There are 256 buckets per power of two of nanoseconds, so quantiles are accurate to 0.4%. Samples are not stored:
-//! recording increments a counter, and the histogram always takes 70 KiB.
+//! Latencies are counted in nanoseconds. Each range between two consecutive powers of two has 256 buckets, so quantiles
+//! are accurate to 0.4%. Recording a sample only increments a counter, so the histogram always takes 70 KiB.
 
 use std::time::Duration;
 
@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_upper_bound_of_a_bucket_is_at_most_slightly_above_the_recorded_latency() {
+    fn a_latency_is_at_or_slightly_below_the_upper_bound_of_its_bucket() {
         for nanoseconds in (0..200).chain([1_000, 65_535, 65_536, 1_234_567, 999_999_999, 60_000_000_000]) {
             let top = bucket_upper_bound(bucket_index(nanoseconds));
             assert!(top >= nanoseconds, "{nanoseconds} is above its bucket's {top}");
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_histogram_has_zero_quantiles() {
+    fn the_quantile_of_an_empty_histogram_is_zero() {
         assert_eq!(Histogram::new().quantile(0.99), Duration::ZERO);
     }
 }

@@ -19,7 +19,7 @@ pub struct RequestSequence {
 }
 
 impl RequestSequence {
-    /// Returns a number below `count`, evenly distributed and in a different sequence for each client.
+    /// Returns a number below `count`. The numbers are evenly distributed, and each client gets a different sequence.
     pub fn pick_index_below(self, count: u64) -> u64 {
         (self.client as u64 * 7_919 + self.turn * 104_729) % count
     }

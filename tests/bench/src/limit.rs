@@ -1,8 +1,8 @@
 //! Programs that do the minimum possible work, to show how close an agent gets to this machine's limits.
 //!
-//! They are a UDP echo server, a loop of small synced writes, and a plain hyper server. The hyper server returns a body
-//! the size of a small KV response, wakes blocked watchers with a broadcast, and syncs concurrent writes together. The
-//! servers run as separate processes of this binary, so that their CPU time is measured like an agent's.
+//! The programs are a UDP echo server, a loop of small synced writes, and a plain hyper server. The hyper server
+//! returns a body the size of a small KV response, wakes blocked watchers with a broadcast, and syncs concurrent writes
+//! together. The servers run as separate processes of this binary, so that their CPU time is measured like an agent's.
 
 use std::convert::Infallible;
 use std::fs::File;
@@ -26,10 +26,10 @@ use crate::load::{Client, LoadPlan, Outcome, run};
 use crate::subject::{Target, data_folder};
 use crate::wire;
 
-/// A body as long as the JSON for a key with a 100-byte value.
+/// A response body with the same length as the JSON response for a key with a 100-byte value.
 const RESPONSE_BODY: &[u8] = &[b'h'; 250];
 
-/// The prefix of the paths whose writes are durable.
+/// Writes to paths with this prefix are synced to disk before the response.
 const DURABLE_PATH_PREFIX: &str = "/v1/kv/bench/write/";
 
 const RECORD_BYTES: usize = 256;
@@ -46,7 +46,7 @@ static LOG: LazyLock<io::Result<File>> = LazyLock::new(|| {
     Ok(file)
 });
 
-/// The writes that wait for a sync.
+/// The queue of writes that are waiting for a sync.
 type WriteQueue = mpsc::Sender<oneshot::Sender<()>>;
 
 /// Runs the HTTP and UDP echo servers until the process is killed.
@@ -67,7 +67,7 @@ fn start_udp_echo_threads(address: SocketAddr) -> io::Result<()> {
         thread::spawn(move || {
             let mut packet = [0; 4096];
             while let Ok((length, from)) = socket.recv_from(&mut packet) {
-                // The client may be gone.
+                // Ignore a send error, because the client may be gone.
                 let _ = socket.send_to(&packet[..length], from);
             }
         });
@@ -75,7 +75,7 @@ fn start_udp_echo_threads(address: SocketAddr) -> io::Result<()> {
     Ok(())
 }
 
-/// Starts the thread that makes all waiting writes durable with one sync. After an error, all writes fail.
+/// Starts the sync thread, which makes all queued writes durable with a single sync. After an error, all writes fail.
 fn start_sync_thread() -> WriteQueue {
     let (queue, mut waiting) = mpsc::channel::<oneshot::Sender<()>>(RECORDS_PER_SYNC_MAX);
     thread::spawn(move || {
@@ -84,7 +84,7 @@ fn start_sync_thread() -> WriteQueue {
             && write_and_sync(position, batch.len()).is_ok()
         {
             position += batch.len();
-            // The client may be gone.
+            // Ignore send errors, because a client may be gone.
             batch.drain(..).for_each(|synced| _ = synced.send(()));
         }
     });
@@ -123,7 +123,7 @@ async fn answer(
             status = StatusCode::INTERNAL_SERVER_ERROR;
         }
     } else if request.uri().query().is_some_and(|query| query.contains("index=")) {
-        // The sender lives as long as this function.
+        // This cannot fail, because the sender lives as long as this function runs.
         let _ = seen.changed().await;
     }
     let mut response = Response::new(Full::new(Bytes::from_static(body)));
@@ -138,7 +138,7 @@ fn write_and_sync(position: usize, records: usize) -> io::Result<()> {
     file.sync_data()
 }
 
-/// A client that writes to the disk itself.
+/// A load client that writes directly to the disk instead of sending requests.
 struct SyncLoop;
 
 impl Client for SyncLoop {

@@ -1,9 +1,9 @@
 //! Benchmarks lictor against the real Consul, etcd, an earlier lictor (the "baseline") and the limits of this machine.
 //!
-//! Runs the benchmarks ("parts") named on the command line. Each runs for several rounds, alternating between the
-//! agents, with a fresh process and data directory for every run ("turn"). Prints a table for each part, and finally
-//! the performance targets that were met and missed, and the regressions. Start with this crate's README.md, then read
-//! `parts/`, which has one file per part.
+//! Runs the benchmarks ("parts") named on the command line. Each part runs for several rounds and alternates between
+//! the agents. Every run ("turn") uses a fresh process and data directory. The program prints a table for each part. At
+//! the end, it lists the performance targets that were met or missed, and any regressions. Start with this crate's
+//! README.md, then read `parts/`, which has one file per part.
 
 mod caller;
 mod cluster;
@@ -42,7 +42,7 @@ use crate::report::{Figure, Report};
 fn main() -> ExitCode {
     let mut arguments = env::args().skip(1).peekable();
     let result = if arguments.next_if_eq("serve-limit").is_some() {
-        serve_limit(arguments.next())
+        run_minimal_server(arguments.next())
     } else if arguments.next_if_eq("serve-sites").is_some() {
         parts::fleet::serve_sites(arguments)
     } else {
@@ -65,8 +65,8 @@ fn main() -> ExitCode {
     }
 }
 
-/// Runs the server that shows the limit of this machine.
-fn serve_limit(address: Option<String>) -> io::Result<bool> {
+/// Runs the minimal server that shows this machine's performance limit.
+fn run_minimal_server(address: Option<String>) -> io::Result<bool> {
     let address: Option<Ipv4Addr> = address.and_then(|text| text.parse().ok());
     limit::serve(address.ok_or_else(|| io::Error::other("serve-limit needs an address"))?)?;
     Ok(true)
@@ -95,7 +95,8 @@ fn select_parts(options: Options) -> Result<(Options, Vec<&'static Part>), Strin
     Ok((options, parts))
 }
 
-/// Runs the parts, and prints all tables. A failed turn does not stop the others, but fails the run at its end.
+/// Runs the parts, and prints all tables. If a turn fails, the other turns still run, and the error is returned at the
+/// end.
 fn run_parts_and_report(options: &Options, parts: &[&Part]) -> io::Result<bool> {
     process::raise_open_file_limit()?;
     let (mut report, mut printed, mut failures) = (Report::default(), 0, Vec::new());
@@ -111,7 +112,7 @@ fn run_parts_and_report(options: &Options, parts: &[&Part]) -> io::Result<bool> 
                     Err(error) => failures.push(format!("{}, {kind:?}: {error}", part.name)),
                 }
             }
-            printed = report.print_from(printed);
+            printed = report.print_rows_from_index(printed);
             println!("\n({} s)", begun.elapsed().as_secs());
         }
     }
@@ -134,7 +135,7 @@ fn run_part_rounds(options: &Options, part: &Part) -> Vec<(SystemKind, io::Resul
     let relay = Arc::new(LoadInterleaver::of(if part.together { turns.len() } else { 1 }));
     let run_turn = |kind: SystemKind, options: &Options| {
         let options = Options { relay: Arc::clone(&relay), ..options.clone() };
-        (part.turn)(&options, kind.as_seen_by_parts()).inspect_err(|error| eprintln!("{kind:?} failed: {error}"))
+        (part.turn)(&options, kind.baseline_as_lictor()).inspect_err(|error| eprintln!("{kind:?} failed: {error}"))
     };
     if !part.together {
         return turns.into_iter().map(|(kind, options)| (*kind, run_turn(*kind, options))).collect();

@@ -34,11 +34,13 @@ const NODES_MIN: u64 = 100;
 pub enum SystemKind {
     /// The agent built from this tree.
     Lictor,
-    /// An earlier lictor. A part sees it as [`SystemKind::Lictor`] with another binary.
+    /// An earlier version of lictor. A benchmark part never sees this variant. Instead, the part receives
+    /// [`SystemKind::Lictor`] and the path of the earlier binary.
     Baseline,
     /// The real Consul 1.8.7.
     Consul,
-    /// The limit of this machine: a hyper server, a UDP echo server or an fsync loop.
+    /// A minimal program that shows this machine's performance limit: a hyper server, a UDP echo server or an fsync
+    /// loop.
     Limit,
     /// etcd 3.5, for the operations that are comparable.
     Etcd,
@@ -46,7 +48,7 @@ pub enum SystemKind {
 
 impl SystemKind {
     /// Maps the baseline to lictor, so that a part treats both alike.
-    pub fn as_seen_by_parts(self) -> SystemKind {
+    pub fn baseline_as_lictor(self) -> SystemKind {
         if self == SystemKind::Baseline { SystemKind::Lictor } else { self }
     }
 }
@@ -67,7 +69,7 @@ pub enum Build {
 pub struct Options {
     /// The path of the lictor binary that the current turn measures.
     pub lictor: PathBuf,
-    /// Whether that binary is the baseline, which may lack newer features.
+    /// Whether the `lictor` binary is the baseline, which may lack newer features.
     pub is_baseline: bool,
     /// The path of the real Consul.
     pub consul: PathBuf,
@@ -75,7 +77,7 @@ pub struct Options {
     pub etcd: PathBuf,
     /// The number of runs of each part against each system.
     pub rounds: usize,
-    /// The same for the long-running parts.
+    /// The number of runs of each long-running part against each system.
     pub long_rounds: usize,
     /// The duration of the measurement, after the warm-up.
     pub length: Duration,
@@ -87,7 +89,7 @@ pub struct Options {
     pub followers: usize,
     /// The number of sites that connect to the hub in the current turn.
     pub sites: usize,
-    /// The numbers of sites at which the fleet parts run.
+    /// The fleet sizes, in sites. Each fleet part runs once for each size.
     pub fleet_sizes: Vec<usize>,
     /// The number of nodes in the large catalog of the churn benchmarks.
     pub nodes: u64,
@@ -95,7 +97,7 @@ pub struct Options {
     pub agents: usize,
     /// Restricts the run to this agent. The baseline counts as lictor.
     pub only: Option<SystemKind>,
-    /// Whether the parts of the release targets run.
+    /// Whether to run the parts that measure the release targets.
     pub is_release: bool,
     /// The names of other parts to run.
     pub parts: Vec<String>,
@@ -137,7 +139,7 @@ impl Options {
     /// Returns the options for a turn of one system, or `None` if that system is excluded or has no binary.
     pub fn for_system(&self, kind: SystemKind, build: Build) -> Option<Options> {
         let is_baseline = kind == SystemKind::Baseline;
-        if self.only.is_some_and(|only| only != kind.as_seen_by_parts()) {
+        if self.only.is_some_and(|only| only != kind.baseline_as_lictor()) {
             return None;
         }
         let path_in = |variable: &str| env::var_os(variable).filter(|path| !path.is_empty()).map(PathBuf::from);
@@ -184,7 +186,7 @@ impl Options {
     }
 }
 
-/// Whether a binary is known to be missing. A bare name is left to the search path.
+/// Whether a binary is known to be missing. Returns `false` for a bare name, because that is looked up in `PATH` later.
 fn is_absent(binary: &Path) -> bool {
     binary.components().count() != 1 && !binary.exists()
 }

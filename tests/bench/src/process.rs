@@ -50,8 +50,8 @@ pub fn usage(id: u32) -> io::Result<Usage> {
     })
 }
 
-/// Measures the CPU time of a process in nanoseconds, for windows that are too short for clock ticks. It misses the
-/// threads that exit during the window.
+/// Measures the CPU time of a process in nanoseconds, for measurement windows that are too short to measure in clock
+/// ticks. The result excludes threads that exit during the window.
 pub struct CpuTimer {
     id: u32,
     start: BTreeMap<OsString, u64>,
@@ -69,7 +69,7 @@ impl CpuTimer {
     /// The CPU time since the start.
     ///
     /// # Errors
-    /// As [`CpuTimer::start`].
+    /// Fails in the same cases as [`CpuTimer::start`].
     pub fn elapsed(&self) -> io::Result<Duration> {
         let since_start = |(thread, ns): (OsString, u64)| ns.saturating_sub(*self.start.get(&thread).unwrap_or(&0));
         Ok(Duration::from_nanos(thread_times(self.id)?.into_iter().map(since_start).sum()))
@@ -90,7 +90,7 @@ fn thread_times(id: u32) -> io::Result<BTreeMap<OsString, u64>> {
     }
 }
 
-/// The highest resident memory since the last [`reset_peak`], in bytes.
+/// The highest resident memory since the last [`reset_peak_resident_bytes`], in bytes.
 ///
 /// # Errors
 /// The process has exited.
@@ -102,12 +102,13 @@ pub fn peak_resident_bytes(id: u32) -> io::Result<u64> {
 ///
 /// # Errors
 /// The process has exited.
-pub fn reset_peak(id: u32) -> io::Result<()> {
+pub fn reset_peak_resident_bytes(id: u32) -> io::Result<()> {
     fs::write(format!("/proc/{id}/clear_refs"), "5")
 }
 
-/// Drops `binary` from the page cache, as a reboot does. The kernel caches a newly written file in larger chunks and
-/// maps more of it for each page fault, which adds up to 4 MB to the resident memory of its processes.
+/// Drops `binary` from the page cache, as a reboot does. Otherwise, a process that runs a newly written binary has up
+/// to 4 MB more resident memory, because the kernel caches a newly written file in larger chunks and maps more of the
+/// file on each page fault.
 ///
 /// # Errors
 /// The file cannot be opened or synced.

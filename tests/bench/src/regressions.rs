@@ -1,17 +1,18 @@
-//! Lists the figures in which lictor is more than 5% worse than the baseline, and separates them from noise.
+//! Lists the figures in which lictor is more than 5% worse than the baseline, and marks the differences that may be
+//! noise.
 
 use crate::options::SystemKind;
 use crate::parts::{fleet, mesh_http};
 use crate::report::{CONNECTION_COUNT, GENERATOR_CPU, Metric, RATE, Report, Row, median, print_table, range};
 use crate::targets;
 
-/// The share of the baseline's median by which lictor's median may be worse.
+/// How much worse lictor's median may be, as a fraction of the baseline's median.
 const TOLERANCE: f64 = 0.05;
 
 /// The metrics that describe the run, and not the agent.
 const NEUTRAL_METRICS: [Metric; 3] = [GENERATOR_CPU, CONNECTION_COUNT, fleet::MOVED_SITES];
 
-/// The evidence that a worse median is real.
+/// How strong the evidence is that a worse median is a regression and not noise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Evidence {
     SeparateRanges,
@@ -19,8 +20,9 @@ enum Evidence {
     OverlappingRanges,
 }
 
-/// Prints the table, if a baseline was measured. Returns false if a figure with a target is worse, unless its ranges
-/// overlap.
+/// Prints the table of regressions, if a baseline was measured. Returns false if any figure with a performance target
+/// has regressed. A regression does not affect the return value if lictor's range of values overlaps the baseline's
+/// range.
 pub fn print(report: &Report) -> bool {
     let is_about_agent = |row: &&Row| !NEUTRAL_METRICS.contains(&row.metric) && row.line != mesh_http::HAPROXY_LINE;
     let (mut compared, mut rows, mut passed) = (0, Vec::new(), true);
@@ -55,7 +57,8 @@ pub fn print(report: &Report) -> bool {
     passed
 }
 
-/// Returns `None` unless our median is worse by more than the tolerance. Only for rates is more better.
+/// Returns `None` unless our median is worse by more than the tolerance. Higher is better for rates, and lower is
+/// better for all other metrics.
 fn find_regression(metric: Metric, ours: &[f64], theirs: &[f64]) -> Option<Evidence> {
     let sign = if metric.unit == RATE.unit { -1.0 } else { 1.0 };
     let is_worse = sign * (median(ours) - median(theirs)) > TOLERANCE * median(theirs).abs();
@@ -76,7 +79,7 @@ mod tests {
     use crate::report::TIME;
 
     #[test]
-    fn a_worse_median_is_judged_by_its_direction_and_its_range() {
+    fn a_regression_is_classified_by_the_direction_of_the_metric_and_by_range_overlap() {
         let baseline = [98.0, 100.0, 102.0];
         assert_eq!(find_regression(RATE, &[89.0, 90.0, 91.0], &baseline), Some(Evidence::SeparateRanges));
         assert_eq!(find_regression(RATE, &[89.0, 90.0, 99.0], &baseline), Some(Evidence::OverlappingRanges));

@@ -1,8 +1,8 @@
 //! Interleaves loads in 100 ms time slices.
 //!
-//! The latency of a single write is mostly time spent waiting for the disk and for threads to wake. On a shared
-//! machine, both vary from second to second by more than the differences being measured. So all agents run at once, and
-//! each gets load briefly while the others are idle.
+//! The latency of a single write consists mostly of waiting for the disk and waiting for threads to wake. On a shared
+//! machine, both waiting times vary from second to second by more than the differences between the agents. All agents
+//! therefore run at the same time, and each agent receives load briefly while the others are idle.
 
 use std::io;
 use std::sync::Barrier;
@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use crate::load::{LoadPlan, Outcome};
 
-/// The measured duration of a time slice.
+/// The duration of the measurement in each time slice, excluding the warm-up.
 const TIME_SLICE: Duration = Duration::from_millis(100);
 /// The warm-up before each time slice, because an idle agent has cold caches.
 const WARM_UP: Duration = Duration::from_millis(20);

@@ -37,7 +37,7 @@ pub const ANONYMOUS_MEMORY: Metric = metric("anonymous memory", "MiB");
 pub const WRITTEN_PER_REQUEST: Metric = metric("written", "bytes each");
 /// The `fsync` and `fdatasync` calls per request.
 pub const SYNCS_PER_REQUEST: Metric = metric("fsyncs", "each");
-/// The time from the start of the process, or of a write, to the event that the line names.
+/// The time from a process start or a write until the event that the report line describes.
 pub const TIME: Metric = metric("time", "ms");
 /// The disk usage of the data directory.
 pub const DISK_USAGE: Metric = metric("on disk", "MiB");
@@ -74,20 +74,20 @@ pub fn bytes_to_mib(size_bytes: u64) -> f64 {
     size_bytes as f64 / f64::from(1 << 20)
 }
 
-/// The measurements of one figure.
+/// The values of one metric in one scenario, for every system and round.
 #[derive(Debug)]
 pub struct Row {
     /// The scenario.
     pub line: &'static str,
     /// The measured quantity.
     pub metric: Metric,
-    /// The size of the fleet, if the part has one.
+    /// The number of sites, if the benchmark part runs a fleet.
     pub sites: Option<usize>,
     values: BTreeMap<SystemKind, Vec<f64>>,
 }
 
 impl Row {
-    /// The line with the size of its fleet.
+    /// Returns the scenario's name, followed by the fleet size if there is one.
     pub fn label(&self) -> String {
         self.sites.map_or(self.line.to_owned(), |sites| format!("{} ({sites} sites)", self.line))
     }
@@ -107,7 +107,7 @@ impl Row {
         self.values(kind).map_or("–".to_owned(), format_median_and_range)
     }
 
-    /// The table cell with lictor's median, divided by that of another system.
+    /// The table cell with the ratio of lictor's median to the median of the system `other`.
     pub fn ratio_cell(&self, other: SystemKind) -> String {
         match (self.median(SystemKind::Lictor), self.median(other)) {
             (Some(ours), Some(theirs)) if theirs > 0.0 && ours < theirs / 10.0 => format!("{:.3}", ours / theirs),
@@ -140,14 +140,15 @@ impl Report {
         &self.rows
     }
 
-    /// Returns the row of a figure. Of several fleet sizes, it selects the largest.
+    /// Returns the row for this scenario and metric. If the metric was measured at several fleet sizes, returns the row
+    /// for the largest fleet.
     pub fn row(&self, line: &str, metric: Metric) -> Option<&Row> {
         self.rows.iter().filter(|row| row.line == line && row.metric == metric).max_by_key(|row| row.sites)
     }
 
-    /// Prints the rows from index `from` onward as a table, with columns for the systems that were measured. Returns the
-    /// total number of rows.
-    pub fn print_from(&self, from: usize) -> usize {
+    /// Prints the rows from index `from` onward as a table, with columns for the systems that were measured. Returns
+    /// the total number of rows.
+    pub fn print_rows_from_index(&self, from: usize) -> usize {
         let rows = &self.rows[from..];
         let mut others = vec![
             (SystemKind::Baseline, "baseline"),
@@ -168,7 +169,7 @@ impl Report {
     }
 }
 
-/// Prints a Markdown table, unless it has no rows. The header and the rows are cells with ` | ` between them.
+/// Prints a Markdown table, unless it has no rows. In `header` and in each row, the cells are separated by ` | `.
 pub fn print_table(header: &str, rows: &[String]) {
     if !rows.is_empty() {
         println!("\n| {header} |\n|{}", "---|".repeat(header.split('|').count()));
@@ -223,7 +224,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_rounded_and_grouped() {
+    fn numbers_are_formatted_with_rounding_and_thousands_separators() {
         let cases =
             [(0.0, "0"), (0.123, "0.12"), (12.34, "12.3"), (999.4, "999"), (1234.5, "1 234"), (1e6, "1 000 000")];
         for (value, text) in cases {

@@ -6,7 +6,7 @@ use crate::options::SystemKind;
 use crate::parts::fleet::operate::HUB_CPU_TIME;
 use crate::report::{Metric, Report, Row, TIME, print_table};
 
-/// The factor by which a cost may grow faster than the fleet, which allows for noise.
+/// A cost may grow faster than the fleet by this factor, to allow for measurement noise.
 const TOLERANCE: f64 = 1.1;
 
 /// Prints the table, if several sizes were measured. Returns whether all costs met the target.

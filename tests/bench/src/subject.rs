@@ -1,7 +1,7 @@
 //! A process under test: either an agent with its own data directory and loopback address, or the server of `limit.rs`.
 //!
-//! This module starts the process, waits until it is ready, reads its counters and stops it. Dropping the value kills
-//! the process through its handle. Other modules define the workloads.
+//! This module starts the process, waits until it is ready, reads its counters and stops it. Dropping a
+//! `ProcessUnderTest` kills the process through its handle. Other modules define the workloads.
 
 use std::fs::{self, File};
 use std::io;
@@ -45,7 +45,7 @@ pub enum Role {
     Client(Vec<Ipv4Addr>),
 }
 
-/// The target of a load.
+/// A system that receives benchmark load.
 pub trait Target {
     /// Returns the address of the HTTP API that receives the load.
     fn api(&self) -> SocketAddr;
@@ -74,8 +74,8 @@ impl Target for ProcessUnderTest {
     }
 }
 
-/// The configuration for both agents: allow 10,000 watchers from one address, log only errors and disable update
-/// checks. Consul requires the connection limit to leave headroom below the open file limit.
+/// The configuration for both lictor and Consul: allow 10,000 watchers from one address, log only errors and disable
+/// update checks. Consul requires the connection limit to leave headroom below the open file limit.
 const CONFIGURATION: &str = r#"
 log_level = "err"
 disable_update_check = true
@@ -172,7 +172,7 @@ impl ProcessUnderTest {
     /// Polls until the response has the status 200 and satisfies `enough`.
     ///
     /// # Errors
-    /// The wait times out, or the process exits. The error includes its last lines of output.
+    /// The wait times out, or the process exits. The error includes the last lines of the process's output.
     pub fn wait_until(&mut self, path: &str, enough: impl Fn(&[u8]) -> bool) -> io::Result<()> {
         let ProcessUnderTest { caller, process, folder, .. } = self;
         let running = || matches!(process.try_wait(), Ok(None));
@@ -205,7 +205,7 @@ impl ProcessUnderTest {
     /// Kills the process and restarts it on the same data, without waiting for it to be ready.
     ///
     /// # Errors
-    /// As [`ProcessUnderTest::restart`].
+    /// The process cannot be stopped or started, as in [`ProcessUnderTest::restart`].
     pub fn crash_and_restart(&mut self, options: &Options) -> io::Result<()> {
         self.stop_with_signal_and_restart(Signal::KILL, options)
     }
@@ -229,8 +229,8 @@ impl ProcessUnderTest {
         self.wait_until_idle_within(Duration::from_secs(10))
     }
 
-    /// Waits up to `limit` for the process to use almost no CPU time. Use this instead of `wait_until_idle` when only the next
-    /// step depends on the process having settled.
+    /// Waits up to `limit` for the process to use almost no CPU time. Use this instead of `wait_until_idle` when only
+    /// the next step depends on the process having settled.
     ///
     /// # Errors
     /// The process has exited.

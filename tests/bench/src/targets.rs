@@ -16,28 +16,29 @@ use crate::report::{
 enum Bound {
     /// At least this multiple of Consul's result.
     Times(f64),
-    /// At least the first multiple of Consul's result, or the second multiple of the machine's limit.
+    /// A target that is met in either of two ways: the result is at least the first value times Consul's result, or at
+    /// least the second value times the machine's limit. `limit.rs` measures that limit.
     TimesOrLimit(f64, f64),
     /// At least this multiple of etcd's result.
     TimesEtcd(f64),
-    /// At least this multiple of lictor's result on another line.
+    /// At least this multiple of lictor's result on the named report line.
     TimesLine(f64, &'static str),
-    /// At most this multiple of lictor's result on another line.
+    /// At most this multiple of lictor's result on the named report line.
     ShareOfLine(f64, &'static str),
     /// At most this fraction of Consul's result.
     Share(f64),
-    /// A fixed upper limit, independent of the peer's result.
+    /// A fixed upper limit, independent of the results of other systems.
     AtMost(f64),
-    /// An upper limit for [`SITES_DEFAULT`] sites, which grows in proportion to a larger fleet.
+    /// An upper limit for a fleet of [`SITES_DEFAULT`] sites. For a larger fleet, the limit grows in proportion.
     PerDefaultFleet(f64),
-    /// At least this many sites. A run with a smaller fleet does not measure it.
+    /// At least this many sites. In a run with a smaller fleet, the target counts as not measured.
     Sites(usize),
 }
 
-/// The size of the aarch64 `edge` binary of version 0.7.0.
+/// The size limit of the aarch64 `edge` binary, which equals its size in version 0.7.0.
 const ARM_EDGE_MB_MAX: f64 = 15.596_840;
 
-/// The release targets, each after the name of the part that measures it.
+/// The release targets. Each entry starts with the name of the benchmark part that measures the target.
 const RELEASE_TARGETS: &[(&str, &str, Metric, Bound)] = &[
     ("get", key::KV_GET_LINE, RATE, Bound::TimesOrLimit(4.0, 0.85)),
     ("lone-put", key::SINGLE_CLIENT_PUT_LINE, RATE, Bound::TimesOrLimit(3.0, 0.85)),
@@ -56,7 +57,7 @@ const RELEASE_TARGETS: &[(&str, &str, Metric, Bound)] = &[
     ("edge-size", size::ARM_EDGE_BINARY_LINE, size::FILE_SIZE, Bound::AtMost(ARM_EDGE_MB_MAX)),
 ];
 
-/// The other targets.
+/// The targets that are not release targets.
 const TARGETS: &[(&str, Metric, Bound)] = &[
     (key::SINGLE_CLIENT_PUT_LINE, WRITTEN_PER_REQUEST, Bound::Share(0.15)),
     (key::SINGLE_CLIENT_EDGE_PUT_LINE, RATE, Bound::Times(1.0)),
@@ -73,7 +74,8 @@ const TARGETS: &[(&str, Metric, Bound)] = &[
     (reads::CRITICAL_CHECKS_LINES.large, CPU_PER_REQUEST, Bound::Share(0.6)),
     (reads::WATCHER_LINES.large, reads::BYTES_SENT_PER_CHANGE, Bound::AtMost(2.0)),
     (reads::CACHED_WATCHER_LINES.large, reads::BYTES_SENT_PER_CHANGE, Bound::AtMost(2.0)),
-    // One RPC costs more CPU time than this bound, so the target is met only if the server does no work.
+    // This bound is less than the CPU time of one RPC, so the target is met only if the queries cause no work on the
+    // server.
     (reads::CLIENT_DNS_LINES.large, CPU_PER_REQUEST, Bound::AtMost(2.0)),
     (reads::LOADED_CATALOG_LINES.large, ANONYMOUS_MEMORY, Bound::Share(0.12)),
     (reads::DNS_QUERY_LINES.large, CPU_PER_REQUEST, Bound::ShareOfLine(2.0, reads::DNS_QUERY_LINES.small)),
@@ -143,7 +145,7 @@ const TARGETS: &[(&str, Metric, Bound)] = &[
     (template::FIRST_RENDER_LINE, TIME, Bound::AtMost(2_000.0)),
     (template::RERENDER_LATENCY_LINE, P99, Bound::AtMost(20_000.0)),
     (template::TEMPLATE_MEMORY_LINE, MEMORY_PER_ITEM, Bound::AtMost(30.0)),
-    // The link's own round trip takes 201 ms.
+    // The round trip over the WAN link alone takes 201 ms.
     (sites::REMOTE_READ_LINE, P50, Bound::AtMost(204_000.0)),
     (sites::REMOTE_READ_LINE, P99, Bound::AtMost(500_000.0)),
     (sites::REMOTE_READ_LINE, P99, Bound::Share(1.0)),
@@ -164,19 +166,19 @@ const TARGETS: &[(&str, Metric, Bound)] = &[
     (soak::SOAK_LINE, MEMORY_GROWTH, Bound::AtMost(10.0)),
 ];
 
-/// Whether a part measures a release target.
+/// Whether the named benchmark part measures a release target.
 pub fn is_release_part(name: &str) -> bool {
     RELEASE_TARGETS.iter().any(|(part, ..)| *part == name)
 }
 
-/// Whether a figure has a target.
+/// Whether this metric of a report line has a target.
 pub fn has_target(line: &str, metric: Metric) -> bool {
     RELEASE_TARGETS.iter().any(|target| (target.1, target.2) == (line, metric))
         || TARGETS.iter().any(|target| (target.0, target.1) == (line, metric))
 }
 
-/// Prints the targets of the parts that ran. Returns false if a target was missed, or if `is_release` is set and a
-/// release target was not measured.
+/// Prints the targets of the benchmark parts that ran. Returns false if a target was missed, or if `is_release` is set
+/// and a release target was not measured.
 pub fn print(report: &Report, parts: &[&str], is_release: bool) -> bool {
     let is_measured = |line: &str, metric: Metric| report.row(line, metric).is_some();
     let others = TARGETS.iter().copied().filter(|(line, metric, _)| is_measured(line, *metric));
@@ -224,8 +226,9 @@ fn describe_bound(bound: Bound, unit: &str) -> String {
     }
 }
 
-/// Returns the result of lictor or the baseline in the terms of the target, and whether it meets the target. Either is
-/// `None` if a measurement that it needs is missing.
+/// Compares the result of one system with a target. `kind` selects lictor or the baseline. Returns the result in the
+/// form that the target uses, such as a ratio, and whether the target is met. If a required measurement is missing,
+/// either the whole return value or its second element is `None`.
 fn evaluate_target(
     report: &Report,
     (line, metric, bound): (&str, Metric, Bound),
@@ -288,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn every_release_target_names_a_part() {
+    fn every_release_target_refers_to_an_existing_benchmark_part() {
         for (name, ..) in RELEASE_TARGETS {
             assert!(PARTS.iter().any(|part| part.name == *name), "{name}");
         }

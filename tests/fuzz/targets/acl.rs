@@ -10,7 +10,7 @@ use agent_core::acl::rules::{RuleSyntax, parse, translate_legacy_rules};
 use libfuzzer_sys::fuzz_target;
 
 /// A public key whose private key is not available to the fuzzer.
-const KEY: &str = "-----BEGIN PUBLIC KEY-----\nMFkwEwYHKoZIzj0CAQYIKoZIzj0DAQcDQgAE6BJJOwZ90yR1y/Aaxxcmjv8aXIW9\nafQtp8Rp853UIesVg15iwIRMy5x+Jwn2MI/3IdrCOEsz3k3q7XZLBk4yTw==\n-----END PUBLIC KEY-----\n";
+const PUBLIC_KEY_PEM: &str = "-----BEGIN PUBLIC KEY-----\nMFkwEwYHKoZIzj0CAQYIKoZIzj0DAQcDQgAE6BJJOwZ90yR1y/Aaxxcmjv8aXIW9\nafQtp8Rp853UIesVg15iwIRMy5x+Jwn2MI/3IdrCOEsz3k3q7XZLBk4yTw==\n-----END PUBLIC KEY-----\n";
 
 fuzz_target!(|text: &str| {
     if let Err(refused) = parse(text, RuleSyntax::Current) {
@@ -35,7 +35,7 @@ fuzz_target!(|text: &str| {
         assert_eq!(account.path().matches('/').count(), 6);
         drop(account.with_annotations(text.as_bytes()));
     }
-    let settings = [("JWTValidationPubKeys".to_owned(), vec![KEY].into())].into_iter().collect();
+    let settings = [("JWTValidationPubKeys".to_owned(), vec![PUBLIC_KEY_PEM].into())].into_iter().collect();
     if let Err(refused) = verify(text, &settings, 0) {
         assert!(!refused.to_string().is_empty());
     }

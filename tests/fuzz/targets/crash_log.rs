@@ -1,4 +1,5 @@
-//! Reads any bytes as a crash log, which must then fit into the file again, and as the diagnostics of a node.
+//! Fuzzes the parsers of crash logs and node diagnostics with the same bytes. When a parsed crash log is encoded again,
+//! it must fit into its file.
 #![no_main]
 
 use agent_core::fleet::diagnostics::NodeDiagnostics;
@@ -8,7 +9,7 @@ use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|bytes: &[u8]| {
     let mut history = CrashHistory::recover(bytes, &HostTime::default());
-    history.explain_previous_exit("was killed", &HostTime::default());
+    history.record_previous_exit("was killed", &HostTime::default());
     assert_eq!(history.encode().len(), FILE_BYTES - SLOT_BYTES);
     if let Ok(Some(mut node)) = decode::<NodeDiagnostics>(bytes) {
         (node.node, node.version, node.release) = Default::default();

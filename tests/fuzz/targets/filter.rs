@@ -1,5 +1,5 @@
-//! Fuzzes filter expressions against several record families. Each input must be evaluated or rejected with a message,
-//! and must never panic or be slow.
+//! Fuzzes filter expressions against several kinds of records. Each input must be evaluated or rejected with a message,
+//! and must never cause a panic or take long.
 #![no_main]
 
 use agent_core::filter::{Filter, HealthRow, InstanceRow, JsonRow, NodeRow, RecordKind, Selectable};

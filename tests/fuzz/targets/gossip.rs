@@ -35,8 +35,8 @@ fuzz_target!(|bytes: &[u8]| {
             let request = RequestId(1);
             let mut outputs = gossip.step(Instant::START, Input::StreamRequest { request, from, bytes });
             let is_answer = |output: &Output| matches!(output, Output::Reply { .. } | Output::Close { .. });
-            // If a request claims the name of a known member, the response is delayed until that member has been
-            // probed.
+            // Loop until the response appears. If a request claims the name of a known member, the response is delayed
+            // until that member has been probed.
             while !outputs.iter().any(is_answer) {
                 let (at, _) = gossip.deadline().expect("an unanswered request has a timer");
                 assert!(at.since_start() <= ANSWER_DELAY_MAX, "the request was not answered");

@@ -11,7 +11,7 @@ fuzz_target!(|text: &str| {
         Err(refused) => assert!(!refused.to_string().is_empty()),
         Ok(Err(refused)) => assert!(!refused.to_string().is_empty()),
         Ok(Ok(mut entry)) => {
-            // Read the entry before validating it, because earlier lictor versions may have stored invalid entries.
+            // Use the entry before validating it, because earlier lictor versions may have stored invalid entries.
             let find = |kind: Kind, _: &str| (kind == entry.kind).then(|| entry.clone());
             assert!(report::warnings(&entry, &find).iter().all(|warning| !warning.contains('\n')));
             drop(ServiceIntentions::read(&find, "web"));

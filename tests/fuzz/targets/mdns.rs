@@ -1,5 +1,5 @@
-//! Fuzzes the response parser of the `mdns` plugin. Every name must be within the limits of DNS, and bytes after a packet
-//! must not remove any of its records.
+//! Fuzzes the response parser of the `mdns` plugin. Every name must be within the limits of DNS, and appending bytes to
+//! a packet must not reduce the number of parsed records.
 #![no_main]
 
 // The plugin is a WebAssembly component, so it cannot be a dependency. Its parser needs only the standard library.

@@ -1,5 +1,6 @@
-//! Assigns any text to a node as a release. The node must reject it unless its key has signed it. The fuzzer cannot
-//! forge a signature, so the target also signs each valid manifest itself, to reach the later checks.
+//! Assigns arbitrary text to a node as a release. The node must reject the release unless it is signed with the
+//! configured release key. The fuzzer cannot forge a signature, so this fuzz target also signs each valid manifest
+//! itself, to reach the checks that follow signature verification.
 #![no_main]
 
 use agent_core::fleet::release::{AssignedReleases, Compatibility, NodeFacts, Record, ReleaseKey, SignedRelease};
@@ -28,7 +29,7 @@ fuzz_target!(|bytes: &[u8]| {
     let [agent, config] = accept(&signed);
     if let Some(manifest) = agent.manifests.agent {
         assert_eq!(manifest, release.manifest);
-        // A node uses these names as paths.
+        // The plugin names must be safe, because a node uses them as paths.
         assert!(manifest.builds[&node.platform].plugins.keys().all(|name| !name.contains('/') && name != ".."));
     }
     assert!(config.manifests.config.is_none_or(|manifest| manifest.config.is_some()));

@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 use agent_render::notation::yaml;
 use agent_render::{
-    Delimiters, Dependency, DependencyValues, Dialect, Keys, NullHost, Options, Template, Value, render, render_keys,
+    Delimiters, Dependency, DependencyValues, Dialect, Keys, NullHost, Options, Template, Value, render,
+    render_confd_template,
 };
 use libfuzzer_sys::fuzz_target;
 
@@ -19,6 +20,6 @@ fuzz_target!(|text: &str| {
         let _ = render(&template, None, &facts, &NullHost, &Options::default());
     }
     if let Ok(template) = Template::parse("t", source, &Delimiters::default(), &Dialect::Confd) {
-        let _ = render_keys(&template, &Keys::from([("/a".to_owned(), value.into())]), &NullHost);
+        let _ = render_confd_template(&template, &Keys::from([("/a".to_owned(), value.into())]), &NullHost);
     }
 });

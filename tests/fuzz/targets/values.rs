@@ -1,5 +1,6 @@
-//! Fuzzes a site's stream of value batches, each of which follows its length in two bytes. A decoded batch must survive
-//! encoding and decoding unchanged, get increasing times, and add no line to the scrape under another site's name.
+//! Fuzzes a site's stream of value batches. Each batch has a two-byte length prefix. A decoded batch must survive
+//! encoding and decoding unchanged. Recorded batches must get increasing timestamps, and must not add a line with
+//! another site's name to the metrics output.
 #![no_main]
 
 use agent_core::fleet::Labels;
@@ -12,7 +13,7 @@ use libfuzzer_sys::fuzz_target;
 /// 2027-01-01T00:00:00Z.
 const NOW_MS: u64 = 1_798_761_600_000;
 
-/// Takes the next message. The last message may be shorter than its length says.
+/// Takes the next message from `stream`. The last message may be shorter than its length prefix indicates.
 fn next_message<'a>(stream: &mut &'a [u8]) -> Option<&'a [u8]> {
     let length = u16::from_be_bytes(stream.split_off(..2)?.try_into().ok()?);
     stream.split_off(..stream.len().min(length.into()))

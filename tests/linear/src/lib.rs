@@ -1,10 +1,10 @@
 //! A linearizability checker: every operation on a key must appear to take effect atomically between its call and its
 //! response.
 //!
-//! It uses Wing and Gong's search with Lowe's cache: pick an operation that no remaining operation must precede, check
-//! that the key could have returned that operation's response, and continue. The same set of operations is never
-//! revisited with the same key state. An operation with an unknown outcome may take effect at any time after its call,
-//! or never.
+//! The checker uses Wing and Gong's search with Lowe's cache. Each step picks an operation that may come before all
+//! remaining operations, and checks that the key could have returned that operation's response. The same set of
+//! operations is never revisited with the same key state. An operation with an unknown outcome may take effect at any
+//! time after its call, or never.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,7 +1,7 @@
 //! Loopback addresses that no other process uses.
 //!
 //! Addresses are reserved in blocks, by keeping a socket bound to the first address of the block. All addresses have
-//! the same length as strings, because their length affects column widths.
+//! the same number of characters, because their length affects column widths.
 
 use std::net::{Ipv4Addr, UdpSocket};
 use std::ops::RangeInclusive;
@@ -21,8 +21,8 @@ struct Block {
 }
 
 impl Block {
-    /// Reserves a free block. The search starts at an offset based on the process ID, because listeners from an earlier
-    /// run may still be alive.
+    /// Reserves a free block. The search starts at an offset based on the process ID, so that consecutive test runs
+    /// tend to use different blocks. Listeners from an earlier run may still be alive.
     fn claim() -> Block {
         let all: Vec<Ipv4Addr> = SECOND_OCTETS
             .flat_map(|second| THIRD_OCTETS.map(move |third| Ipv4Addr::new(127, second, third, 99)))

@@ -98,7 +98,7 @@ impl Agent {
 
     /// Starts `lictor agent` with a file size limit of `file_kib_max`, to simulate a full disk.
     pub fn start_with_full_disk(address: Ipv4Addr, file_kib_max: u32, arguments: &[&str]) -> Agent {
-        // With the signal ignored, a write past the limit fails instead of ending the process.
+        // Ignore `SIGXFSZ`, so that a write past the limit fails instead of ending the process.
         let script = format!("trap '' XFSZ; ulimit -f {file_kib_max}; exec \"$0\" \"$@\"");
         let mut command = Command::new("bash");
         command.args(["-c", &script]).arg(Binary::Lictor.path());
@@ -138,7 +138,8 @@ impl Agent {
     /// Reads the agent's output until a line contains `text`, and returns that line.
     ///
     /// # Panics
-    /// If the agent exits or is silent for [`AGENT_TIMEOUT`] first. The message includes all its output.
+    /// If the agent exits before it prints a matching line, or stays silent for [`AGENT_TIMEOUT`]. The panic message
+    /// includes all of the agent's output.
     pub fn wait_for_line(&mut self, text: &str) -> String {
         loop {
             match self.lines.recv_timeout(AGENT_TIMEOUT) {

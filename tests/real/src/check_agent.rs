@@ -1,4 +1,5 @@
-//! An agent that runs the example in a check plugin's README, and further checks of the same plugin.
+//! An agent that runs the example from a check plugin's README. Tests can register further checks that use the same
+//! plugin.
 
 #![expect(clippy::disallowed_types, reason = "processes run in real time")]
 
@@ -31,7 +32,7 @@ pub struct CheckAgent {
 /// block points to the built component and has limits that suit a busy machine.
 ///
 /// # Panics
-/// If the block does not contain a string that is to be replaced.
+/// If a search string in `replacements` does not occur in the block.
 pub fn readme_example_config(plugin: &str, index: usize, replacements: &[(&str, &str)]) -> String {
     let readme = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../../plugins/{plugin}/README.md"));
     let page = fs::read_to_string(readme).expect("the plugin has a README");

@@ -66,7 +66,8 @@ impl CliHarness {
         self
     }
 
-    /// Runs every case of a file. Returns the differences, and the file re-recorded with this agent's output.
+    /// Runs every case of a file. Returns the differences, and a new text for the file that has this agent's output as
+    /// the expected output.
     pub fn replay(&mut self, text: &str) -> (Vec<String>, String) {
         let (mut differences, mut recorded) = (Vec::new(), String::new());
         for mut step in parse_steps(text) {
@@ -161,8 +162,8 @@ impl CliHarness {
                 "" => String::new(),
                 "any" => ".*".to_owned(),
                 "number" => "[0-9]+".to_owned(),
-                "uuid" => UUID.to_owned(),
-                "time" => format!("(?:{TIME})"),
+                "uuid" => UUID_REGEX.to_owned(),
+                "time" => format!("(?:{TIMESTAMP_REGEX})"),
                 "address" => regex::escape(&self.address.to_string()),
                 "folder" => regex::escape(&self.folder.display().to_string()),
                 other => panic!("there is no «{other}»: {line}"),
@@ -179,14 +180,14 @@ impl CliHarness {
         let replaced = |line: String, pattern: &str, mark: &str| {
             Regex::new(pattern).expect("the pattern is well formed").replace_all(&line, mark).into_owned()
         };
-        replaced(replaced(line, TIME, "«time»"), UUID, "«uuid»")
+        replaced(replaced(line, TIMESTAMP_REGEX, "«time»"), UUID_REGEX, "«uuid»")
     }
 }
 
 /// Matches a timestamp in Go's default format or in JSON format.
-const TIME: &str = r"[0-9]{4}-[0-9]{2}-[0-9]{2}(?: [0-9:.]+ \+0000 UTC|T[0-9:.]+Z)";
+const TIMESTAMP_REGEX: &str = r"[0-9]{4}-[0-9]{2}-[0-9]{2}(?: [0-9:.]+ \+0000 UTC|T[0-9:.]+Z)";
 
-const UUID: &str = "[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}";
+const UUID_REGEX: &str = "[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}";
 
 fn format_output_lines(marker: &str, output: &[u8]) -> Vec<String> {
     let text = String::from_utf8_lossy(output);

@@ -1,5 +1,5 @@
-//! Real peers for the check plugins: snmpd, pymodbus on a pseudo-terminal or behind a gateway, and systemd with its own
-//! bus. Each peer has a temporary directory, and stops when it is dropped.
+//! Real devices and services for the check plugins to query: snmpd, pymodbus on a pseudo-terminal or behind a gateway,
+//! and systemd with its own bus. Each of these peers has a temporary directory, and stops when it is dropped.
 
 use std::fs::{self, File};
 use std::net::SocketAddr;
@@ -25,7 +25,7 @@ impl Drop for Device {
         if !self.exits_by_itself {
             let _ = self.process.kill();
         }
-        // `wait` first closes the process's standard input.
+        // `wait` closes the process's standard input before it waits, so a process that was not killed above exits too.
         let _ = self.process.wait();
     }
 }
@@ -42,7 +42,7 @@ impl Device {
         Device::start(command, directory, false, |device| device.output().contains("NET-SNMP version"))
     }
 
-    /// Starts `peers/modbus_rtu.py`, whose serial port is the file `port`.
+    /// Starts `peers/modbus_rtu.py`. Its serial port is the file `port` in the peer's directory.
     pub fn modbus_rtu(delay_seconds: f64) -> Device {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let mut command = Command::new(tools_dir().join("python/bin/python"));
@@ -53,7 +53,7 @@ impl Device {
         Device::start(command, directory, false, |device| device.output().contains("ready"))
     }
 
-    /// Starts `peers/modbus_gateway.py`, which also uses the port after that of `address`.
+    /// Starts `peers/modbus_gateway.py`, which uses both the port of `address` and the next higher port.
     pub fn modbus_gateway(address: SocketAddr) -> Device {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let mut command = Command::new(tools_dir().join("python/bin/python"));
@@ -61,8 +61,8 @@ impl Device {
         Device::start(command, directory, false, |device| device.output().contains("ready"))
     }
 
-    /// Starts `peers/systemd` with these units, each a name and the content after `[Unit]`. The bus socket is the file
-    /// `bus`.
+    /// Starts `peers/systemd` with these units. Each unit is a pair: the unit's name, and the text that follows
+    /// `[Unit]` in the unit file. The bus socket is the file `bus` in the peer's directory.
     pub fn systemd(units: &[(&str, &str)]) -> Device {
         let directory = tempfile::tempdir().expect("a temporary directory");
         fs::create_dir(directory.path().join("units")).expect("the directory is writable");

@@ -1,4 +1,4 @@
-//! Helpers for the components in `tests/guests`: builds them on first use, derives variants, and queries their status.
+//! Helpers that build the components in `tests/guests` on first use, derive variants of them, and query their status.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -23,13 +23,14 @@ pub fn guest_component(name: &str) -> Vec<u8> {
 
 /// Returns a component with the same behavior and a different digest.
 pub fn with_different_digest(component: &[u8], mark: u8) -> Vec<u8> {
-    // A custom section (id 0) of three bytes: the length of its name, the name, and nothing else.
+    // Append a custom section (id 0) with three bytes of content: the length of its name, the name `v`, and `mark`.
     [component, &[0, 3, 1, b'v', mark]].concat()
 }
 
 /// Pads a component to `bytes` in total with non-uniform data. Its behavior is unchanged.
 pub fn pad_component(component: &[u8], bytes: usize) -> Vec<u8> {
-    // A custom section: its id, its size in four bytes of LEB128, the length of its name, the name, the padding.
+    // Append a custom section. It consists of its id, its size in four bytes of LEB128, the length of its name, the
+    // name and the padding.
     let size = bytes - component.len() - 5;
     let leb = |place: usize| u8::try_from(size >> (7 * place) & 0x7f).expect("seven bits");
     let head = [0, leb(0) | 0x80, leb(1) | 0x80, leb(2) | 0x80, leb(3), 1, b'p'];

@@ -1,4 +1,4 @@
-//! A minimal HTTP client: one keep-alive connection, with no library between the test and the wire.
+//! A minimal HTTP client. It uses one keep-alive connection, and reads and writes the socket without an HTTP library.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{Ipv4Addr, TcpStream};

@@ -1,8 +1,8 @@
 //! A harness for end-to-end tests with real processes, sockets, files and clients.
 //!
-//! Every agent gets its own loopback address, or a host on a private network with fault injection, so the default ports
-//! are always free. The harness treats the agent as a black box: it starts the binary and sends requests to the
-//! process.
+//! Every agent gets either its own loopback address or its own host on a private network that can inject faults. The
+//! default ports are therefore always free. The harness treats the agent as a black box: it starts the binary and sends
+//! requests to the process.
 
 pub mod address;
 pub mod agent;

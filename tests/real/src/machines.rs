@@ -1,5 +1,5 @@
-//! Whole machines for tests of installation and setup: each has its own network, host name, processes, `/etc`, `/usr`
-//! and `/var`, and no init system.
+//! Simulated machines for tests of installation and setup. Each machine has its own network, host name, processes,
+//! `/etc`, `/usr` and `/var`. It has no init system.
 //!
 //! ```text
 //!   hub (public)     router (public, NAT)           the internet: 10.88.0.N, with a resolver at 10.88.0.1
@@ -26,12 +26,12 @@ use crate::agent::Binary;
 use crate::plugins::built_component_path;
 use crate::tools::{expect_success, installed_command};
 
-/// The address of the internet's resolver.
+/// The address of the DNS resolver on the simulated internet.
 const RESOLVER: Ipv4Addr = Ipv4Addr::new(10, 88, 0, 1);
 
-/// Mounts the machine's disk, prints a line, and waits for the end of its input. `$1` is the host name, `$2` the disk,
-/// and further arguments are the disks of the image, newest first.
-const BOOT: &str = r#"
+/// The boot script. It mounts the machine's disk, prints a line, and waits until its standard input closes. `$1` is the
+/// host name, `$2` is the disk, and further arguments are the disks of the image, newest first.
+const BOOT_SCRIPT: &str = r#"
     for top in etc usr var; do
       mkdir -p "$2/$top" "$2/work-$top"
       lower=$(for layer in "${@:3}"; do printf '%s/%s:' "$layer" "$top"; done)
@@ -78,7 +78,7 @@ impl Machine {
             "--mount-proc",
             "bash",
             "-ec",
-            BOOT,
+            BOOT_SCRIPT,
             "boot",
             name,
         ]);
@@ -100,7 +100,8 @@ impl Machine {
         self.disk.path().join("home")
     }
 
-    /// Runs a Bash script as root, until its first failing command. Exported variables last until the next script.
+    /// Runs a Bash script as root. The script stops at its first failing command. If it reaches its end, later scripts
+    /// inherit the variables that it exported.
     ///
     /// # Panics
     /// If `nsenter` is missing.
@@ -130,7 +131,7 @@ impl Machine {
         String::from_utf8_lossy(&self.run("tail -n 40 /var/lib/lictor/agent.log").stdout).into_owned()
     }
 
-    /// Calls `open` in this machine's network, to open a socket that any thread may then use.
+    /// Calls `open` in this machine's network namespace to open a socket. Any thread may then use the socket.
     ///
     /// # Panics
     /// If the machine has stopped.
@@ -156,8 +157,8 @@ impl Machine {
         ));
     }
 
-    /// Without its own MAC address, a bridge uses the lowest one of its ports. A machine that joins or leaves would then
-    /// make the ARP caches of the others wrong for half a minute.
+    /// Creates the bridge `br0` with a fixed MAC address. By default, a bridge uses the lowest MAC address of its
+    /// ports. Adding or removing a machine could then leave stale ARP entries on the other machines for 30 seconds.
     fn create_bridge(&self, address: Ipv4Addr) {
         self.expect(&format!(
             "ip link add br0 address 02:00:00:00:00:01 type bridge mcast_snooping 0
@@ -172,7 +173,7 @@ impl Drop for Machine {
         if thread::panicking() {
             eprintln!("--- {}\n{}", self.name, self.agent_log());
         }
-        // The end of its input stops the first process, and with it all others.
+        // Closing standard input ends the machine's first process, which in turn ends all its other processes.
         drop(self.holder.stdin.take());
         let _ = self.holder.wait();
     }
@@ -182,7 +183,7 @@ impl Drop for Machine {
 pub struct Internet(Machine);
 
 impl Internet {
-    /// Creates the network. The resolver answers each name with the public address that has this number.
+    /// Creates the network. For each `(name, number)` pair, the resolver resolves `name` to 10.88.0.`number`.
     ///
     /// # Panics
     /// If the network cannot be created.
@@ -194,13 +195,13 @@ impl Internet {
         Internet(switch)
     }
 
-    /// Gives a machine the public address with this number, from 2 to 254.
+    /// Gives a machine the public address 10.88.0.`number`, where `number` is from 2 to 254.
     pub fn add(&self, machine: Machine, number: u8) -> Machine {
         machine.connect(&self.0, public_address(number));
         machine
     }
 
-    /// Adds a LAN behind a router that has the public address with this number.
+    /// Adds a LAN behind a router that has the public address 10.88.0.`number`.
     pub fn add_lan(&self, number: u8) -> Lan {
         let router = self.add(Machine::boot("router", None), number);
         router.create_bridge(Ipv4Addr::new(192, 168, 1, 1));
@@ -251,7 +252,8 @@ fn answer_queries(socket: &UdpSocket, names: &[(&str, u8)]) {
     }
 }
 
-/// Writes a release with the binary under test and these plugins to `directory`, as `just cross` does to `dist`.
+/// Writes a release to `directory`, like the one that `just cross` writes to `dist`. The release contains the binary
+/// under test and these plugins.
 ///
 /// # Panics
 /// If a plugin has not been built.

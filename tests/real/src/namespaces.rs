@@ -6,10 +6,10 @@
 //!                   switch                            a bridge in a namespace of its own; nftables drops here
 //! ```
 //!
-//! Nothing changes outside these namespaces, so concurrent tests are isolated although they use the same addresses.
-//! Packets are dropped between the hosts, so the sender gets no error, as in a real network. Namespace names include
-//! the process ID, and the next test removes the namespaces that a killed test left behind. Requires root, Debian's
-//! iproute2 and nftables.
+//! Nothing changes outside these namespaces, so concurrent tests are isolated although they use the same addresses. The
+//! switch drops packets after they have left the sending host, so the sender gets no error, as in a real network.
+//! Namespace names include the process ID. If a test is killed, the next test removes its leftover namespaces. Requires
+//! root, Debian's iproute2 and nftables.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -241,7 +241,8 @@ impl Host {
         &self.namespace
     }
 
-    /// Returns a command that runs on this host. The program keeps the PID of the spawned child.
+    /// Returns a command that runs `program` on this host. `ip netns exec` replaces itself with the program, so the PID
+    /// of the spawned child is the program's PID.
     pub fn command(&self, program: &Path) -> Command {
         let mut command = installed_command("ip");
         command.args(["netns", "exec", &self.namespace]).arg(program);
@@ -317,7 +318,7 @@ impl SmallDisk {
         &self.path
     }
 
-    /// Fills the disk completely with a file that [`SmallDisk::free_space`] removes.
+    /// Fills the disk completely with a file that [`SmallDisk::remove_filler_file`] removes.
     pub fn fill(&self) {
         let mut filler = File::create(self.filler_file_path()).expect("a file can be made on it");
         let block = vec![0_u8; 64 * 1024];
@@ -326,7 +327,7 @@ impl SmallDisk {
     }
 
     /// Undoes [`SmallDisk::fill`].
-    pub fn free_space(&self) {
+    pub fn remove_filler_file(&self) {
         fs::remove_file(self.filler_file_path()).expect("the disk was filled");
     }
 

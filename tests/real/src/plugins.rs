@@ -44,12 +44,12 @@ pub struct PluginAgent {
 }
 
 impl PluginAgent {
-    /// Starts an agent and waits until all plugins are active. Each plugin is a name, a file and the body of its
-    /// `allow` block.
+    /// Starts an agent and waits until all plugins are active. Each entry of `plugins` holds a plugin's name, its
+    /// component file and the body of its `allow` block.
     pub fn start(plugins: &[(&str, &Path, &str)]) -> PluginAgent {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let block = |(name, file, allow): &(&str, &Path, &str)| {
-            // The suite runs on few CPUs, so the CPU limit only catches infinite loops.
+            // The suite runs on few CPUs, so the CPU limit is generous and only catches infinite loops.
             format!(
                 "plugin {name:?} {{ path = {file:?} allow {{ {allow} }} limits {{ cpu = \"2s\" wall = \"5s\" }} }}\n"
             )
@@ -77,7 +77,8 @@ impl PluginAgent {
         }
     }
 
-    /// Runs one check of `plugin` for each case. A case has the check's `Config` and further fields of its definition.
+    /// Runs one check of `plugin` for each case. The first element of each case is a partial check definition: the
+    /// `Config` field and any further fields.
     ///
     /// # Panics
     /// If the agent rejects a check, or a case has an unexpected result.

@@ -1,4 +1,5 @@
-//! A cluster of servers and clients, each on its own host, that can be killed, paused, partitioned or restarted.
+//! A cluster of servers and clients. Each agent runs on its own host, and can be killed, paused, partitioned or
+//! restarted.
 //!
 //! Every agent keeps its data directory and arguments across restarts. Requests to an agent come from its own host, so
 //! faults in the network between hosts do not affect those requests.
@@ -24,11 +25,11 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A cluster. Dropping it kills its agents and removes its network.
 pub struct Pool {
-    // Drop order matters: the processes go first, then their network and directories.
+    // The field order matters: the processes must be dropped before their network and directories.
     agents: Vec<Option<Agent>>,
     members: Vec<AgentLaunchSettings>,
     network: Network,
-    /// The directory that holds the configuration and the data directories, `s1` and so on.
+    /// The directory that holds the configuration and each agent's data directory, such as `s1`.
     _folder: TempDir,
     servers: usize,
 }
@@ -42,7 +43,7 @@ pub struct Plan<'a> {
     pub clients: usize,
     /// The HCL configuration shared by all agents.
     pub config: &'a str,
-    /// The index of an agent that stores its data on a separate disk, and that disk.
+    /// Gives one agent a separate disk for its data. The pair holds the agent's index and the disk.
     pub disk: Option<(usize, &'a SmallDisk)>,
     /// Whether the agents' wall clocks can be set, see [`Pool::set_clock`].
     pub clocks: bool,
@@ -59,7 +60,7 @@ struct AgentLaunchSettings {
     name: String,
     arguments: Vec<String>,
     variables: Vec<(&'static str, String)>,
-    /// The output of earlier runs.
+    /// The output of the agent's runs that have ended.
     said: Vec<String>,
 }
 
@@ -294,8 +295,8 @@ pub fn poll_until<T>(patience: Duration, what: &str, mut look: impl FnMut() -> O
     }
 }
 
-/// Returns whether every thread of a process is stopped. In proc(5), a thread's state follows its name, which may
-/// contain any character.
+/// Returns whether every thread of a process is stopped. The `stat` file is parsed from the right, because the state
+/// follows the thread's name, which may contain any character (see proc(5)).
 fn is_stopped(id: u32) -> bool {
     let threads = fs::read_dir(format!("/proc/{id}/task")).expect("our own child has threads");
     threads.flatten().all(|thread| {

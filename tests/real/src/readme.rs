@@ -24,7 +24,8 @@ pub fn blocks(page: &str) -> Vec<Block> {
     blocks
 }
 
-/// Whether the expected lines occur in order. `...` matches any text, and the width of whitespace is ignored.
+/// Whether `output` contains the expected lines in order. `...` matches any text, and the amount of whitespace is
+/// ignored.
 ///
 /// # Panics
 /// If an expected line is too long for a regular expression.
@@ -43,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn blocks_are_dedented_by_the_indentation_of_their_fence() {
+    fn the_fence_indentation_is_removed_from_code_blocks() {
         let page = "Text\n\n1. Step\n\n   ```sh\n   a\n     b\n   ```\n\n```hcl\nc\n```\n";
         let block = |language: &str, text: &str| Block { language: language.into(), text: text.into() };
         assert_eq!(blocks(page), [block("sh", "a\n  b\n"), block("hcl", "c\n")]);

@@ -11,7 +11,8 @@ use tempfile::TempDir;
 use crate::Binary;
 use crate::tools::expect_success;
 
-/// All publishers share the counter, so that sequence numbers also increase across a key rotation.
+/// The sequence number of the next release. All publishers share this counter, so that sequence numbers keep increasing
+/// across a key rotation.
 static NEXT_SEQUENCE: AtomicU64 = AtomicU64::new(1);
 
 /// The platform of the binary under test, such as `x86_64-full`.
@@ -47,17 +48,19 @@ impl Publisher {
         Publisher { key_file, public_key, directory }
     }
 
-    /// The text for `fleet.release_keys`, `-release-key` and `-trust`.
+    /// The public key, in the form that `fleet.release_keys`, `-release-key` and `-trust` accept.
     pub fn public_key(&self) -> &str {
         &self.public_key
     }
 
-    /// The private key's file, for a second `-key`.
+    /// The path of the private key. To add this key's signature to another publisher's release, pass the path in an
+    /// extra `-key` flag.
     pub fn key_file(&self) -> &Path {
         &self.key_file
     }
 
-    /// Starts a release. By default, it has the version and the platform of the binary under test.
+    /// Returns a builder for a release. By default, the release has the version and the platform of the binary under
+    /// test.
     pub fn release(&self) -> ReleaseBuilder<'_> {
         ReleaseBuilder {
             publisher: self,
@@ -101,19 +104,19 @@ impl ReleaseBuilder<'_> {
         self.argument(&format!("-config={}", path.display()))
     }
 
-    /// Sets the version that the release states for its binary.
+    /// Sets the binary's version in the release.
     pub fn version(mut self, version: &str) -> Self {
         version.clone_into(&mut self.version);
         self
     }
 
-    /// Sets the platform that the release states for its binary, such as `aarch64-edge`.
+    /// Sets the binary's platform in the release, such as `aarch64-edge`.
     pub fn platform(mut self, platform: &str) -> Self {
         self.platform = Some(platform.to_owned());
         self
     }
 
-    /// Adds a flag. `-sequence` overrides the automatic number.
+    /// Adds a flag to the command. A `-sequence` flag overrides the automatic sequence number.
     pub fn argument(mut self, argument: &str) -> Self {
         self.arguments.push(argument.to_owned());
         self

@@ -1,4 +1,5 @@
-//! Datacenters behind NAT that blocks inbound connections, and a hub that all of them can reach.
+//! A hub datacenter and two datacenters behind NAT. Those two can reach the hub, but NAT blocks inbound connections to
+//! them.
 
 use serde_json::Value;
 

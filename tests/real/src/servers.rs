@@ -1,5 +1,5 @@
-//! Servers that plugins are tested against: Debian's packages, each a process with its own temporary directory and
-//! address, and some in-process mocks. Dropping a server kills its process by PID.
+//! Servers that plugins are tested against. Some are in-process mocks. The others come from Debian's packages, and each
+//! runs as a process with its own temporary directory and address. Dropping a `Server` kills its process by PID.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -36,7 +36,8 @@ impl Drop for Server {
 /// The port of every address allocated here. Ephemeral ports are higher.
 const PORT: u16 = 7100;
 
-/// Returns an unused address. The address stays reserved, so a slow server cannot lose it before binding.
+/// Returns an unused address. The address stays reserved, so no other test can take it before a slow server binds to
+/// it.
 pub fn free_address() -> SocketAddr {
     SocketAddr::from((unique_address(), PORT))
 }
@@ -130,7 +131,7 @@ pub fn start_tls_server(days: u32, arguments: &[&str]) -> Server {
 }
 
 /// Starts an in-process server that handles each connection with `answer`.
-pub fn mock_server(answer: impl Fn(TcpStream) + Send + 'static) -> SocketAddr {
+pub fn start_mock_server(answer: impl Fn(TcpStream) + Send + 'static) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let address = listener.local_addr().expect("an address");
     thread::spawn(move || listener.incoming().flatten().for_each(&answer));
@@ -138,8 +139,8 @@ pub fn mock_server(answer: impl Fn(TcpStream) + Send + 'static) -> SocketAddr {
 }
 
 /// Starts a server that sends endless random bytes to each client.
-pub fn random_bytes_server() -> SocketAddr {
-    mock_server(|mut stream| {
+pub fn start_random_bytes_server() -> SocketAddr {
+    start_mock_server(|mut stream| {
         let mut random = StdRng::seed_from_u64(1);
         let mut noise = [0; 4096];
         loop {
@@ -151,10 +152,10 @@ pub fn random_bytes_server() -> SocketAddr {
     })
 }
 
-/// Starts a Modbus TCP device. The holding registers contain `holding`, starting at 0, and every input register is 7.
-/// Reads past the holding registers fail as the standard specifies.
+/// Starts a Modbus TCP device. The holding registers contain the values in `holding`, starting at register 0, and every
+/// input register contains 7. Reading past the last holding register fails, as the standard specifies.
 pub fn start_modbus_device(holding: Vec<u16>) -> SocketAddr {
-    mock_server(move |mut stream| {
+    start_mock_server(move |mut stream| {
         let mut request = [0; 12];
         while stream.read_exact(&mut request).is_ok() {
             let word = |at: usize| usize::from(u16::from_be_bytes([request[at], request[at + 1]]));
@@ -183,7 +184,7 @@ pub fn start_modbus_device(holding: Vec<u16>) -> SocketAddr {
 
 /// Starts an HTTP server that responds to every request with this status line and body.
 pub fn start_fixed_http_server(status: &'static str, body: &'static str) -> SocketAddr {
-    mock_server(move |mut stream| {
+    start_mock_server(move |mut stream| {
         let mut head = [0; 4096];
         if stream.read(&mut head).is_ok_and(|read| read > 0) {
             let length = body.len();

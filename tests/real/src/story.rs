@@ -1,4 +1,4 @@
-//! Runs the same client program against two agents, whose transcripts must be equal.
+//! Runs a client program, called a story, against two agents. The transcripts of the two runs must be equal.
 
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -10,11 +10,11 @@ use crate::agent::{Agent, Binary, write_config_file};
 use crate::tools::{installed_command, peers_dir, tools_dir};
 
 /// The secret of the management token in ACL stories.
-const SECRET: &str = "2b7a1c52-9c8e-4a80-9a3c-6a3a0a5f2f10";
+const MANAGEMENT_TOKEN: &str = "2b7a1c52-9c8e-4a80-9a3c-6a3a0a5f2f10";
 
 /// A client program under `clients/`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Story {
+pub enum ClientScenario {
     /// `story.py`: python-consul and dig.
     Python,
     /// `story.mjs`: the npm client.
@@ -37,9 +37,9 @@ fn go_run_command(program: &Path) -> Command {
     command
 }
 
-impl Story {
+impl ClientScenario {
     fn uses_acls(self) -> bool {
-        !matches!(self, Story::Python | Story::Npm)
+        !matches!(self, ClientScenario::Python | ClientScenario::Npm)
     }
 
     fn command(self, address: Ipv4Addr) -> Command {
@@ -52,21 +52,21 @@ impl Story {
         };
         let python = |file: &str| of(tools.join("python/bin/python"), file);
         let mut command = match self {
-            Story::Python => python("story.py"),
-            Story::PythonAccess | Story::PyConsulAccess => python("access.py"),
-            Story::Npm => of("node".into(), "story.mjs"),
-            Story::NpmAccess => of("node".into(), "access.mjs"),
-            Story::Go => go_run_command(&clients.join("go/story.go")),
+            ClientScenario::Python => python("story.py"),
+            ClientScenario::PythonAccess | ClientScenario::PyConsulAccess => python("access.py"),
+            ClientScenario::Npm => of("node".into(), "story.mjs"),
+            ClientScenario::NpmAccess => of("node".into(), "access.mjs"),
+            ClientScenario::Go => go_run_command(&clients.join("go/story.go")),
         };
-        if self == Story::PyConsulAccess {
+        if self == ClientScenario::PyConsulAccess {
             command.env("PYTHONPATH", tools.join("py-consul"));
         }
-        if matches!(self, Story::Npm | Story::NpmAccess) {
+        if matches!(self, ClientScenario::Npm | ClientScenario::NpmAccess) {
             command.arg(tools.join("npm"));
         }
         command.arg(address.to_string());
         if self.uses_acls() {
-            command.arg(SECRET);
+            command.arg(MANAGEMENT_TOKEN);
         }
         command
     }
@@ -76,8 +76,7 @@ impl Story {
         let mut config = json!({"node_name": "story", "ports": {"grpc": -1}});
         if self.uses_acls() {
             config["primary_datacenter"] = "dc1".into();
-            config["acl"] =
-                json!({"enabled": true, "default_policy": "deny", "tokens": {"master": SECRET, "agent": SECRET}});
+            config["acl"] = json!({"enabled": true, "default_policy": "deny", "tokens": {"master": MANAGEMENT_TOKEN, "agent": MANAGEMENT_TOKEN}});
         }
         config.to_string()
     }

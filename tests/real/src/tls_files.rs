@@ -1,4 +1,4 @@
-//! Certificates from OpenSSL, and an nginx that serves them.
+//! Certificates generated with OpenSSL, and an nginx server that uses them.
 
 use std::fs;
 
@@ -43,7 +43,8 @@ impl TlsFiles {
         line.trim().split_once('=').expect("a fingerprint").1.to_owned()
     }
 
-    /// Starts an HTTPS server with a certificate and further `server` directives. It answers `{"battery": "87"}`.
+    /// Starts an HTTPS server with the certificate `name` and these extra directives in its `server` block. The server
+    /// responds with `{"battery": "87"}`.
     pub fn start_nginx(&self, name: &str, directives: &str) -> Server {
         Server::start(|folder, address| {
             let (certificate, key) = (self.path(&format!("{name}.pem")), self.path(&format!("{name}.key")));

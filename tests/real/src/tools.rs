@@ -16,7 +16,7 @@ pub fn peers_dir() -> PathBuf {
     env::var_os("PEERS_CACHE").map_or(home.join(".cache/lictor-peers"), PathBuf::from)
 }
 
-/// The link or wrapper that `tests/setup` creates for a program of `tests/programs.txt`.
+/// Returns the path of the link or wrapper that `tests/setup` creates for a program listed in `tests/programs.txt`.
 pub fn installed_tool_path(program: &str) -> PathBuf {
     tools_dir().join("bin").join(program)
 }

@@ -50,7 +50,7 @@ fn start(binary: Binary, more: &[&str]) -> Agent {
 fn wait_until_in_catalog(agent: Agent) -> Agent {
     let mut index = "0".to_owned();
     loop {
-        // Until the token exists, the response is empty and its index is meaningless.
+        // Until the bootstrap token exists, the response is empty and its index is meaningless.
         let path = with_token_param(BOOTSTRAP_SECRET, &format!("/v1/catalog/node/n1?wait=1s&index={index}"));
         let response = send(agent.address, "GET", &path, "");
         if response.status == 200 && response.text().contains("consul-network-segment") {
@@ -74,7 +74,7 @@ fn replay_acl_stories(binary: Binary) {
     assert!(differences.is_empty(), "{}", differences.join("\n"));
 }
 
-/// Runs the CLI cases with the CLI of `program` against an agent of `binary`.
+/// Runs the CLI cases. `program` provides the CLI, and `binary` provides the agent.
 fn replay_acl_cli_cases(program: Binary, binary: Binary) {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let agent = start(binary, &[]);
@@ -85,7 +85,8 @@ fn replay_acl_cli_cases(program: Binary, binary: Binary) {
         if binary == Binary::Consul && env::var_os("RECORD").is_some() {
             fs::write(&file, recorded).expect("the tree is writable");
         } else {
-            // Validation errors come from the agent, and their wording differs between implementations.
+            // If the CLI and the agent are different implementations, ignore differences in validation errors. These
+            // errors come from the agent, and lictor and Consul word them differently.
             let is_worded = |difference: &&String| {
                 program == binary || !difference.contains("Unexpected response code: 500 (Invalid")
             };
@@ -95,10 +96,10 @@ fn replay_acl_cli_cases(program: Binary, binary: Binary) {
     }
 }
 
-/// The names of the resources in the matrix fixture.
+/// The names of the resources in the fixture of `matrix.txt`. That case file sends each request with different tokens.
 const RESOURCE_NAMES: [&str; 9] = ["a/x", "b/x", "web", "db", "n1", "n2", "policy", "true", "false"];
 
-/// Formats a response in the matrix notation.
+/// Formats a response in the notation of `matrix.txt`.
 fn format_matrix_response(response: &Response) -> String {
     let (status, text) = (response.status, response.text());
     if !(200..300).contains(&status) {
@@ -141,12 +142,12 @@ fn create_test_tokens(address: Ipv4Addr) -> Vec<(&'static str, String)> {
     [("none", String::new())].into_iter().chain(made).collect()
 }
 
-/// The target of a matrix's requests.
+/// The agents and tokens that are used to run a matrix file, such as `matrix.txt`.
 struct MatrixTarget {
     binary: Binary,
     /// The agent that holds the fixture.
     world: Ipv4Addr,
-    /// The agent that receives the requests, and a query parameter added to their paths.
+    /// The agent that receives the requests, and a query parameter to append to each request path.
     by: (Ipv4Addr, &'static str),
     /// The names and secrets of the tokens to try.
     tokens: Vec<(&'static str, String)>,
@@ -164,8 +165,8 @@ impl MatrixTarget {
     }
 }
 
-/// Sends every request of a matrix file with every token. Returns the differences, the number of responses, and the
-/// file re-recorded with this agent's responses.
+/// Sends every request of a matrix file with every token. Returns the differences, the number of responses, and a new
+/// text for the file that has this agent's responses as the expected ones.
 fn run_matrix(name: &str, asked: &MatrixTarget) -> (Vec<String>, usize, String) {
     let MatrixTarget { binary, world, by: (address, parameter), tokens } = asked;
     let text = fs::read_to_string(acl_case_file(name)).expect("the matrix is text");
@@ -195,7 +196,7 @@ fn run_matrix(name: &str, asked: &MatrixTarget) -> (Vec<String>, usize, String) 
         before.iter().for_each(|line| recorded.push_str(&format!("{line}\n")));
         let before: Vec<&str> = before.into_iter().filter_map(|line| line.strip_prefix("+ ")).collect();
         if !parameter.is_empty() && request.iter().any(|line| line.contains("/v1/agent/")) {
-            // Agent endpoints are not forwarded.
+            // Skip agent endpoints, because requests to them are not forwarded.
             continue;
         }
         let Some(request) = request.first() else {
@@ -245,7 +246,7 @@ fn assert_matrix_matches_recording(name: &str, asked: &MatrixTarget) {
 }
 
 #[test]
-fn lictor_enforces_acls_as_recorded() {
+fn lictor_enforces_acls_according_to_the_recorded_matrix() {
     let agent = start(Binary::Lictor, &[]);
     let (differences, count, _) = run_matrix("matrix.txt", &MatrixTarget::single_agent(Binary::Lictor, &agent));
     assert!(differences.is_empty(), "{}", differences.join("\n"));
@@ -255,7 +256,7 @@ fn lictor_enforces_acls_as_recorded() {
 }
 
 #[test]
-fn consul_enforces_acls_as_recorded() {
+fn consul_enforces_acls_according_to_the_recorded_matrix() {
     assert_matrix_matches_recording(
         "matrix.txt",
         &MatrixTarget::single_agent(Binary::Consul, &start(Binary::Consul, &[])),
@@ -377,7 +378,7 @@ fn dns_uses_the_permissions_of_the_dns_token() {
         &send(agent.address, "PUT", &with_token_param(BOOTSTRAP_SECRET, "/v1/acl/token"), &token).text(),
     )
     .expect("a token");
-    // A prepared query with its own token runs with that token.
+    // A prepared query that has its own token runs with the permissions of that token.
     for (name, token, expected) in [("shown", &token["SecretID"], "10.0.0.7"), ("hidden", &json!(""), "")] {
         let query = json!({"Name": name, "Token": token, "Service": {"Service": "web"}}).to_string();
         assert_eq!(send(agent.address, "POST", &with_token_param(BOOTSTRAP_SECRET, "/v1/query"), &query).status, 200);
@@ -392,12 +393,12 @@ fn dns_uses_the_permissions_of_the_dns_token() {
 }
 
 #[test]
-fn lictor_acl_api_responds_as_recorded() {
+fn lictor_returns_the_recorded_acl_api_responses() {
     replay_acl_stories(Binary::Lictor);
 }
 
 #[test]
-fn consul_acl_api_responds_as_recorded() {
+fn consul_returns_the_recorded_acl_api_responses() {
     replay_acl_stories(Binary::Consul);
 }
 

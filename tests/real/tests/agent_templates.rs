@@ -21,7 +21,7 @@ fn put(agent: &Agent, path: &str, body: &[u8]) {
     assert_eq!(request(agent.address, "PUT", path, body).status, 200, "{path}");
 }
 
-fn wait_for(file: &Path, text: &str) {
+fn wait_for_file_content(file: &Path, text: &str) {
     poll_until(AGENT_TIMEOUT, &format!("{text:?} in {}", file.display()), || {
         fs::read_to_string(file).is_ok_and(|found| found == text).then_some(())
     });
@@ -50,11 +50,11 @@ fn the_agent_renders_a_template_and_reports_its_status() {
         (states()[0]["WaitsFor"] == json!(["kv.get(colour)"])).then_some(())
     });
     put(&agent, "/v1/kv/colour", b"red");
-    wait_for(&folder.join("colour"), "red");
-    wait_for(&folder.join("log"), "changed\n");
+    wait_for_file_content(&folder.join("colour"), "red");
+    wait_for_file_content(&folder.join("log"), "changed\n");
     put(&agent, "/v1/kv/colour", b"blue");
-    wait_for(&folder.join("colour"), "blue");
-    wait_for(&folder.join("log"), "changed\nchanged\n");
+    wait_for_file_content(&folder.join("colour"), "blue");
+    wait_for_file_content(&folder.join("log"), "changed\nchanged\n");
     let state = states()[0].clone();
     assert_eq!((&state["WaitsFor"], &state["Error"]), (&json!([]), &json!("")), "{state}");
     assert!(state["Changed"].as_str().is_some_and(|at| at.len() == 24), "{state}");
@@ -66,12 +66,12 @@ fn the_agent_renders_a_template_and_reports_its_status() {
         states()[1]["Error"].as_str().is_some_and(|error| error.contains("error calling parseInt")).then_some(())
     });
     put(&agent, "/v1/kv/colour", b"green");
-    wait_for(&folder.join("colour"), "green");
+    wait_for_file_content(&folder.join("colour"), "green");
     assert!(!Path::new("/nowhere").exists());
 }
 
 #[test]
-fn reload_rereads_template_files_and_a_bad_template_does_not_block_others() {
+fn template_files_are_reread_on_reload_and_a_bad_template_does_not_block_others() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let folder = folder.path();
     let shown = folder.display();
@@ -81,7 +81,7 @@ fn reload_rereads_template_files_and_a_bad_template_does_not_block_others() {
     write_config_file(folder, "a.ctmpl", "{{ nope }}");
     write_config_file(folder, "b.ctmpl", "one");
     let agent = start(&write_config_file(folder, "agent.hcl", &["a", "b", "c"].map(template).concat()), &[]);
-    wait_for(&folder.join("b"), "one");
+    wait_for_file_content(&folder.join("b"), "one");
     let error = |place: usize| get(agent.address, "/v1/agent/templates")[place]["Error"].to_string();
     poll_until(AGENT_TIMEOUT, "both mistakes", || {
         (error(0).contains("function \\\"nope\\\" not defined") && error(2).contains("no such file")).then_some(())
@@ -89,11 +89,12 @@ fn reload_rereads_template_files_and_a_bad_template_does_not_block_others() {
     write_config_file(folder, "a.ctmpl", "mended");
     write_config_file(folder, "b.ctmpl", "two");
     agent.signal(Signal::HUP);
-    wait_for(&folder.join("a"), "mended");
-    wait_for(&folder.join("b"), "two");
+    wait_for_file_content(&folder.join("a"), "mended");
+    wait_for_file_content(&folder.join("b"), "two");
 }
 
-/// Returns the configuration of a group of three files with the same contents and this reload command.
+/// Returns the configuration of a template group that uses the command `reload`. The group renders three files with the
+/// same contents.
 fn group_config(folder: &Path, reload: &str) -> String {
     let shown = folder.display();
     let mut text = format!("template_group \"web\" {{\n  reload = \"{reload}\"\n}}\n");
@@ -114,7 +115,7 @@ fn expected_group_files(text: &str) -> Vec<Option<String>> {
 }
 
 #[test]
-fn a_group_rolls_back_when_its_reload_fails() {
+fn a_template_group_is_rolled_back_when_its_reload_command_fails() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let folder = folder.path();
     let shown = folder.display();
@@ -138,7 +139,7 @@ fn a_group_rolls_back_when_its_reload_fails() {
     poll_until(AGENT_TIMEOUT, "the failed reload", || error().contains("restored the previous files").then_some(()));
     assert_eq!(read_group_files(folder), expected_group_files("1;"));
     // The reload command ran with the new files, and again after the rollback.
-    wait_for(&folder.join("log"), "1;broken;1;");
+    wait_for_file_content(&folder.join("log"), "1;broken;1;");
     put(&agent, "/v1/kv/release", b"2;");
     poll_until(AGENT_TIMEOUT, "the next release", || {
         (read_group_files(folder) == expected_group_files("2;")).then_some(())
@@ -162,14 +163,14 @@ fn a_template_group_recovers_after_the_agent_is_repeatedly_killed_during_updates
             &["-server", "-bootstrap", "-node=n1", &data, &format!("-config-file={config}")],
         );
         agent.wait_for_leadership();
-        // Each round kills the agent at a different point of replacing the files.
+        // Vary the number of updates, so that each round kills the agent at a different stage of replacing the files.
         for _ in 0..=round {
             release += 1;
             put(&agent, "/v1/kv/release", format!("{release};").as_bytes());
         }
         agent.kill();
-        // Delete the crash guard to simulate a power failure. Otherwise the restarted agent would conclude that
-        // the template had crashed the agent.
+        // Delete the crash guard file to simulate a power failure. Otherwise the restarted agent would blame the
+        // template for the crash.
         let _ = fs::remove_file(folder.join("data/crash-guard"));
     }
     let mut agent =
@@ -219,11 +220,11 @@ fn for_each_creates_and_removes_one_file_per_element() {
         wait_for_names(&["a.conf"]);
         put(&agent, "/v1/kv/sites/b", b"2");
         wait_for_names(&["a.conf", "b.conf"]);
-        wait_for(&folder.join("sites/b.conf"), "b is 2");
+        wait_for_file_content(&folder.join("sites/b.conf"), "b is 2");
         assert_eq!(request(agent.address, "DELETE", "/v1/kv/sites/a", b"").status, 200);
         wait_for_names(&["b.conf"]);
-        wait_for(&folder.join("log"), "a.conf\na.conf\nb.conf\nb.conf\n");
-        // An element's name cannot escape the directory.
+        wait_for_file_content(&folder.join("log"), "a.conf\na.conf\nb.conf\nb.conf\n");
+        // A `for_each` element whose value contains `..` cannot place a file outside the destination directory.
         put(&agent, "/v1/kv/sites/b", b"../outside");
         poll_until(AGENT_TIMEOUT, "a refusal", || {
             let states = get(agent.address, "/v1/agent/templates");
@@ -234,7 +235,8 @@ fn for_each_creates_and_removes_one_file_per_element() {
         });
         assert!(!folder.join("outside").exists());
     }
-    // The list of generated files survives a restart. The new agent has only the site `c`.
+    // The list of generated files survives a restart. The new agent has only the key `sites/c`, so it removes the files
+    // of the other keys.
     let agent = start(&config, &[]);
     put(&agent, "/v1/kv/sites/c", b"3");
     wait_for_names(&["c.conf"]);
@@ -242,7 +244,7 @@ fn for_each_creates_and_removes_one_file_per_element() {
 
 #[test]
 fn a_template_group_waits_while_too_many_other_agents_are_reloading() {
-    /// The flags that mark a key as a lock for Consul's clients.
+    /// The value of a KV entry's `Flags` field by which Consul's clients recognize a lock.
     const LOCK_FLAGS: u64 = 0x2ddc_cbc0_58a5_0c18;
     let folder = tempfile::tempdir().expect("a temporary folder");
     let folder = folder.path();
@@ -272,7 +274,7 @@ fn a_template_group_waits_while_too_many_other_agents_are_reloading() {
     // The agent renders the newest release, not the release that was current when the agent started waiting.
     put(&agent, "/v1/kv/release", b"2");
     lock("release");
-    wait_for(&folder.join("release"), "2");
+    wait_for_file_content(&folder.join("release"), "2");
     poll_until(AGENT_TIMEOUT, "the end of its turn", || {
         let sessions = get(agent.address, "/v1/session/list");
         (sessions.as_array()?.len() == 1).then_some(())
@@ -308,9 +310,9 @@ impl Drop for Proxy {
 }
 
 /// The path of a daemon's PID file. The daemon is stopped when this is dropped.
-struct Daemon(String);
+struct DaemonGuard(String);
 
-impl Drop for Daemon {
+impl Drop for DaemonGuard {
     fn drop(&mut self) {
         if let Some(pid) = fs::read_to_string(&self.0).ok().and_then(|text| Pid::from_raw(text.trim().parse().ok()?)) {
             // The process may have exited already.
@@ -361,12 +363,13 @@ fn renderer_plugins_keep_nginx_and_haproxy_configured() {
         "defaults\n    mode http\n    timeout connect 1s\n    timeout client 5s\n    timeout server 5s\nfrontend all\n    bind {address}:8081\n    default_backend web\n"
     );
     let haproxy = write_config_file(folder, "haproxy.cfg", &haproxy);
-    // HAProxy ignores SIGUSR2 while it is reloading. This command returns only when the new process runs.
+    // Reload by starting a new process, because HAProxy ignores SIGUSR2 while it is reloading. This command returns
+    // only when the new process is running.
     let haproxy_reload = format!(
         "'{}' -D -p {shown}/haproxy.pid -f {haproxy} -f {shown}/backends.cfg -sf $(cat {shown}/haproxy.pid)",
         installed_tool_path("haproxy").display()
     );
-    let _haproxy = Daemon(write_config_file(folder, "haproxy.pid", ""));
+    let _haproxy = DaemonGuard(write_config_file(folder, "haproxy.pid", ""));
     let config = [
         plugin("nginx-upstreams"),
         plugin("haproxy-backends"),
@@ -405,7 +408,7 @@ fn renderer_plugins_keep_nginx_and_haproxy_configured() {
 }
 
 #[test]
-fn a_template_is_not_failing_while_its_renderer_compiles() {
+fn a_template_is_not_reported_as_failing_while_its_renderer_is_being_compiled() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (plugin, output) = (folder.path().join("renderer.wasm"), folder.path().join("upstreams.conf"));
     let config = format!(

@@ -1,4 +1,4 @@
-//! The catalog follows a client agent's files and tokens.
+//! The catalog stays in sync with a client agent when the agent's files and tokens change.
 
 use std::path::Path;
 use std::time::Duration;
@@ -27,7 +27,7 @@ fn agent_token_setting(root: &Api) -> String {
 }
 
 #[test]
-fn a_service_whose_file_was_removed_during_a_restart_leaves_the_catalog() {
+fn a_service_is_deregistered_if_its_file_was_removed_while_the_agent_was_down() {
     let (directory, address) = (tempfile::tempdir().unwrap(), unique_address());
     let (_server, root) = start_default_deny_server(Binary::Lictor, &[]);
     let acl = default_deny_flag(&agent_token_setting(&root));
@@ -44,7 +44,7 @@ fn a_service_whose_file_was_removed_during_a_restart_leaves_the_catalog() {
 }
 
 #[test]
-fn an_agent_token_from_a_reload_is_used_at_once() {
+fn a_reloaded_agent_token_takes_effect_immediately() {
     let directory = tempfile::tempdir().unwrap();
     let (_server, root) = start_default_deny_server(Binary::Lictor, &[]);
     let file = format!("-config-file={}", write_config_file(directory.path(), "token.hcl", "acl {}"));
@@ -63,7 +63,7 @@ fn an_agent_token_from_a_reload_is_used_at_once() {
 
 const WEB_RULES: &str = r#"service "web" { policy = "write" }"#;
 
-/// Starts the client agent `c1`, whose agent token has only `node:write`, and so cannot read the agent's services.
+/// Starts the client agent `c1`. Its agent token has only `node:write`, so the token cannot read the agent's services.
 fn start_client_with_node_write(directory: &Path, root: &Api) -> Agent {
     let token = root.create_token_with_policy("agent", r#"node "c1" { policy = "write" }"#);
     let acl = default_deny_flag(&format!(r#"tokens {{ agent = "{}" }}"#, token.secret));
@@ -84,7 +84,7 @@ fn wait_for_status(root: &Api, check: &str, status: &str) {
 }
 
 #[test]
-fn a_service_that_fails_while_its_token_is_denied_leaves_the_catalog_until_a_token_works() {
+fn a_failing_service_is_removed_from_the_catalog_until_acls_allow_its_check_updates_again() {
     let (directory, (_server, root)) = (tempfile::tempdir().unwrap(), start_default_deny_server(Binary::Lictor, &[]));
     let client = start_client_with_node_write(directory.path(), &root);
     let (web, operator) = (root.create_token_with_policy("web", WEB_RULES), root.for_agent(&client));
@@ -107,7 +107,7 @@ fn a_service_that_fails_while_its_token_is_denied_leaves_the_catalog_until_a_tok
 }
 
 #[test]
-fn a_node_check_whose_token_is_deleted_keeps_its_status_current() {
+fn a_node_check_is_still_synced_after_its_token_is_deleted() {
     let (directory, (_server, root)) = (tempfile::tempdir().unwrap(), start_default_deny_server(Binary::Lictor, &[]));
     let client = start_client_with_node_write(directory.path(), &root);
     let token = root.create_token(&json!({"Policies": [{"Name": "agent"}]}));
@@ -120,7 +120,8 @@ fn a_node_check_whose_token_is_deleted_keeps_its_status_current() {
     }
 }
 
-/// Waits until the doctor's findings about ACLs contain `text`, and returns them. An empty `text` waits for no findings.
+/// Waits until the doctor's findings about ACLs contain `text`, and returns them. If `text` is empty, waits until there
+/// are no such findings.
 fn wait_for_acl_findings(api: &Api, text: &str) -> String {
     poll_until(SYNC_TIMEOUT, &format!("the finding {text:?}"), || {
         let report = api.call_ok("GET agent/doctor");
@@ -132,7 +133,7 @@ fn wait_for_acl_findings(api: &Api, text: &str) -> String {
 }
 
 #[test]
-fn doctor_names_the_catalog_updates_that_acls_deny() {
+fn doctor_reports_catalog_updates_that_are_denied_by_acls() {
     let (directory, (_server, root)) = (tempfile::tempdir().unwrap(), start_default_deny_server(Binary::Lictor, &[]));
     let client = start_client_with_node_write(directory.path(), &root);
     let (web, operator) = (root.create_token_with_policy("web", WEB_RULES), root.for_agent(&client));

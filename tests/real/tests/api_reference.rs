@@ -25,7 +25,7 @@ fn start(more: &[&str]) -> Agent {
     agent
 }
 
-/// Sends `METHOD PATH [BODY]`, with a path below `/v1/`.
+/// Sends a request written as `METHOD PATH [BODY]`, where the path is relative to `/v1/`.
 fn send(address: Ipv4Addr, line: &str) -> Response {
     let mut words = line.splitn(3, ' ');
     let mut next = || words.next().unwrap_or_default();
@@ -33,7 +33,7 @@ fn send(address: Ipv4Addr, line: &str) -> Response {
     request(address, method, &format!("/v1/{path}"), body.as_bytes())
 }
 
-fn write(address: Ipv4Addr, line: &str) {
+fn send_ok(address: Ipv4Addr, line: &str) {
     let response = send(address, line);
     assert_eq!(response.status, 200, "{line}: {}", response.text());
 }
@@ -60,7 +60,7 @@ fn every_ignored_api_parameter_is_documented() {
     for line in fs::read_to_string(file).unwrap().lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
         let (class, rest) = line.split_once(' ').unwrap();
         if class == "+" {
-            write(agent.address, rest);
+            send_ok(agent.address, rest);
             continue;
         }
         let (name, template) = rest.split_once(' ').unwrap();
@@ -87,12 +87,12 @@ fn every_ignored_api_parameter_is_documented() {
 }
 
 #[test]
-fn a_filtered_service_list_query_unblocks_when_only_metadata_changes() {
+fn a_filtered_blocking_query_for_services_returns_after_a_metadata_only_change() {
     let agent = start(&[]);
     let address = agent.address;
     let register = |env: &str| {
         let body = json!({"Node": "a", "Address": "192.0.2.1", "Service": {"Service": "web", "Meta": {"env": env}}});
-        write(address, &format!("PUT catalog/register {body}"));
+        send_ok(address, &format!("PUT catalog/register {body}"));
     };
     register("test");
     let query = "GET catalog/services?filter=ServiceMeta.env==prod";
@@ -156,9 +156,9 @@ fn agent_self_includes_the_settings_that_nomad_reads() {
 }
 
 #[test]
-fn local_service_health_is_plain_text_if_accept_starts_with_text_plain() {
+fn local_service_health_is_plain_text_if_the_accept_header_starts_with_text_plain() {
     let agent = start(&[]);
-    write(agent.address, r#"PUT agent/service/register {"Name": "web"}"#);
+    send_ok(agent.address, r#"PUT agent/service/register {"Name": "web"}"#);
     let mut connection = Connection::open(agent.address).unwrap();
     for (accept, start) in [("text/plain", "passing"), ("application/json, text/plain", "{")] {
         let head = format!("GET /v1/agent/health/service/id/web HTTP/1.1\r\nHost: agent\r\nAccept: {accept}\r\n\r\n");

@@ -11,22 +11,22 @@ use real::namespaces::SmallDisk;
 use real::pool::poll_until;
 use serde_json::{Value, json};
 
-const ROOT: &str = "7c1b9d4e-52a6-4c8e-b3f1-0a9d8e7f6c5b";
-const AUDIT: &str = "-hcl=audit { enabled = true }";
+const ROOT_TOKEN: &str = "7c1b9d4e-52a6-4c8e-b3f1-0a9d8e7f6c5b";
+const ENABLE_AUDIT_FLAG: &str = "-hcl=audit { enabled = true }";
 
 fn acl_flag(tokens: &str) -> String {
     format!(r#"-hcl=acl {{ enabled = true default_policy = "deny" tokens {{ {tokens} }} }}"#)
 }
 
 fn start_server(root: &Path, name: &str, more: &[&str]) -> Agent {
-    let arguments = [&["-server", "-bootstrap", AUDIT], more].concat();
+    let arguments = [&["-server", "-bootstrap", ENABLE_AUDIT_FLAG], more].concat();
     let mut server = Agent::start_member(root, name, unique_address(), &[], &arguments);
     server.wait_for_leadership();
     server
 }
 
 fn start_secured_server(root: &Path, name: &str, more: &[&str]) -> Agent {
-    let acl = acl_flag(&format!(r#"initial_management = "{ROOT}" agent = "{ROOT}""#));
+    let acl = acl_flag(&format!(r#"initial_management = "{ROOT_TOKEN}" agent = "{ROOT_TOKEN}""#));
     start_server(root, name, &[&[acl.as_str()], more].concat())
 }
 
@@ -38,7 +38,7 @@ fn send(address: Ipv4Addr, method: &str, path: &str, headers: &str, body: &str) 
 }
 
 fn send_as_root(address: Ipv4Addr, method: &str, path: &str, body: &str) -> Response {
-    send(address, method, path, &format!("X-Consul-Token: {ROOT}\r\n"), body)
+    send(address, method, path, &format!("X-Consul-Token: {ROOT_TOKEN}\r\n"), body)
 }
 
 fn json_of(response: &Response) -> Value {
@@ -52,14 +52,14 @@ fn log_text(directory: &Path) -> String {
     paths.iter().map(|path| fs::read_to_string(path).expect("a readable file")).collect()
 }
 
-/// The payloads of the complete lines of a log.
+/// Returns the payload of each complete line of the audit log in `directory`.
 fn events(directory: &Path) -> Vec<Value> {
     let text = log_text(directory);
     let lines = text.split_inclusive('\n').filter(|line| line.ends_with('\n'));
     lines.map(|line| serde_json::from_str::<Value>(line).expect("a line of JSON")["payload"].take()).collect()
 }
 
-/// Waits for the event that completes a request.
+/// Waits for the audit event that records the completion of a request.
 fn wait_for_completed_event(directory: &Path, method: &str, endpoint: &str) -> Value {
     poll_until(AGENT_TIMEOUT, &format!("an audit event for {method} {endpoint}"), || {
         events(directory).into_iter().rfind(|event| {
@@ -74,7 +74,7 @@ fn accessor_and_status(event: &Value) -> Value {
 }
 
 #[test]
-fn audit_events_include_the_tokens_accessor_id_but_no_secrets() {
+fn an_audit_event_includes_the_accessor_id_but_no_secrets() {
     let root = tempfile::tempdir().unwrap();
     let (server, log) = (start_secured_server(root.path(), "server", &[]), root.path().join("server/audit"));
     let token = json_of(&send_as_root(server.address, "PUT", "/v1/acl/token", r#"{"Description": "intern"}"#));
@@ -96,15 +96,16 @@ fn audit_events_include_the_tokens_accessor_id_but_no_secrets() {
     send_as_root(server.address, "DELETE", &path, "");
     assert_eq!(wait_for_completed_event(&log, "DELETE", &path)["response"]["status"], "200");
     let text = log_text(&log);
-    assert!(!text.contains(secret) && !text.contains(ROOT), "{text}");
+    assert!(!text.contains(secret) && !text.contains(ROOT_TOKEN), "{text}");
 }
 
 #[test]
-fn a_misplaced_secret_is_hidden_but_the_ids_of_records_are_not() {
+fn the_audit_log_redacts_a_secret_in_a_mistyped_url_but_keeps_policy_and_session_ids() {
     let root = tempfile::tempdir().unwrap();
     let server = start_secured_server(root.path(), "server", &[]);
-    let acl = acl_flag(&format!(r#"agent = "{ROOT}""#));
-    let mut client = Agent::start_member(root.path(), "till", unique_address(), &[server.address], &[AUDIT, &acl]);
+    let acl = acl_flag(&format!(r#"agent = "{ROOT_TOKEN}""#));
+    let mut client =
+        Agent::start_member(root.path(), "till", unique_address(), &[server.address], &[ENABLE_AUDIT_FLAG, &acl]);
     client.wait_for_line("Synced node info");
     let create = |kind: &str, body: &str| json_of(&send_as_root(server.address, "PUT", kind, body));
     let (token, policy) = (create("/v1/acl/token", "{}"), create("/v1/acl/policy", r#"{"Name": "p"}"#));
@@ -130,10 +131,11 @@ fn a_misplaced_secret_is_hidden_but_the_ids_of_records_are_not() {
 }
 
 #[test]
-fn a_renamed_file_gets_no_further_events() {
+fn no_events_are_written_to_an_audit_file_after_it_is_renamed() {
     let root = tempfile::tempdir().unwrap();
     let (server, log) = (start_server(root.path(), "server", &[]), root.path().join("server/audit"));
-    // Logrotate may put an empty file in place of the one that it has renamed.
+    // Test both kinds of rotation: after logrotate renames the log file, it may or may not create an empty file under
+    // the old name.
     for (key, is_replaced) in [("/v1/kv/a", false), ("/v1/kv/b", true)] {
         request(server.address, "GET", key, b"");
         wait_for_completed_event(&log, "GET", key);
@@ -151,30 +153,35 @@ fn a_renamed_file_gets_no_further_events() {
 }
 
 #[test]
-fn a_denied_request_from_a_ui_session_is_logged_with_the_accessor_id_of_its_token() {
+fn a_denied_ui_session_request_is_logged_with_the_accessor_id_of_its_token() {
     let root = tempfile::tempdir().unwrap();
     let (server, log) = (start_secured_server(root.path(), "server", &["-ui"]), root.path().join("server/audit"));
     let accessor = json_of(&send_as_root(server.address, "GET", "/v1/acl/token/self", ""))["AccessorID"].take();
-    let login = send(server.address, "POST", "/v1/internal/ui/login", "", &json!({"Token": ROOT}).to_string());
+    let login = send(server.address, "POST", "/v1/internal/ui/login", "", &json!({"Token": ROOT_TOKEN}).to_string());
     let cookie = login.header("set-cookie").unwrap().split(';').next().unwrap();
     send(server.address, "GET", "/v1/snapshot", &format!("X-Lictor-UI: signed-in\r\nCookie: {cookie}\r\n"), "");
     let event = wait_for_completed_event(&log, "GET", "/v1/snapshot");
     assert_eq!(accessor_and_status(&event), json!([accessor, "403"]));
     assert_eq!(event["request"]["ui_session"], true);
     let text = log_text(&log);
-    assert!(!text.contains(ROOT) && !text.contains(cookie.split_once('=').unwrap().1), "{text}");
+    assert!(!text.contains(ROOT_TOKEN) && !text.contains(cookie.split_once('=').unwrap().1), "{text}");
 }
 
 #[test]
-fn a_client_agents_forwarded_requests_are_audited_but_its_own_requests_are_not() {
+fn client_agent_and_server_both_audit_forwarded_api_requests_but_not_internal_requests() {
     let root = tempfile::tempdir().unwrap();
     let server = start_secured_server(root.path(), "server", &[]);
     let accessor = json_of(&send_as_root(server.address, "GET", "/v1/acl/token/self", ""))["AccessorID"].take();
-    let (acl, rendered) = (acl_flag(&format!(r#"default = "{ROOT}""#)), root.path().join("rendered"));
+    let (acl, rendered) = (acl_flag(&format!(r#"default = "{ROOT_TOKEN}""#)), root.path().join("rendered"));
     let template =
         format!(r#"-hcl=template {{ contents = "{{{{ keyOrDefault `a` `none` }}}}" destination = {rendered:?} }}"#);
-    let client =
-        Agent::start_member(root.path(), "till", unique_address(), &[server.address], &[AUDIT, &acl, &template]);
+    let client = Agent::start_member(
+        root.path(),
+        "till",
+        unique_address(),
+        &[server.address],
+        &[ENABLE_AUDIT_FLAG, &acl, &template],
+    );
     let wait_for_rendered = |text: &str| {
         poll_until(AGENT_TIMEOUT, "the template", || (fs::read_to_string(&rendered).ok()? == text).then_some(()));
     };
@@ -197,7 +204,7 @@ fn requests_between_a_hub_and_a_site_are_audited_by_the_receiver() {
     let root = tempfile::tempdir().unwrap();
     let hub = start_secured_server(root.path(), "hub", &["-datacenter=hub"]);
     let accessor = json_of(&send_as_root(hub.address, "GET", "/v1/acl/token/self", ""))["AccessorID"].take();
-    let (_, invitation) = hub.run_cli(&["invite", "-site", &format!("-token={ROOT}")]);
+    let (_, invitation) = hub.run_cli(&["invite", "-site", &format!("-token={ROOT_TOKEN}")]);
     let invitation = invitation.lines().next().unwrap();
     let site = start_server(root.path(), "shop", &["-datacenter=shop", "-retry-join-wan", invitation]);
     poll_until(AGENT_TIMEOUT, "a write to the site", || {
@@ -240,7 +247,7 @@ fn audit_events_are_dropped_only_while_the_disk_is_full() {
         (gauges.as_array()?.iter().find(is_dropped)?["Value"].as_f64()? > 0.0).then_some(())
     });
     agent.wait_for_line("could not write the audit log");
-    disk.free_space();
+    disk.remove_filler_file();
     request(agent.address, "PUT", "/v1/kv/after", b"1");
     wait_for_completed_event(&log, "PUT", "/v1/kv/after");
     assert!(events(&log).iter().any(|event| event["type"] == "EventsDropped" && event["count"].as_u64() > Some(0)));

@@ -12,23 +12,23 @@ use real::cases;
 use real::http::{Connection, Response};
 
 #[test]
-fn lictor_answers_http_as_recorded() {
+fn lictor_returns_the_recorded_http_responses() {
     assert_cases_match_recordings("http", "json", |file| replay_http(Binary::Lictor, file));
 }
 
 #[test]
-fn consul_answers_http_as_recorded() {
+fn consul_returns_the_recorded_http_responses() {
     assert_cases_match_recordings("http", "json", |file| replay_http(Binary::Consul, file));
 }
 
 #[test]
-fn lictor_answers_dns_as_recorded() {
+fn lictor_returns_the_recorded_dns_answers() {
     assert_cases_match_recordings("dns", "txt", |file| replay_dns(Binary::Lictor, file));
 }
 
 /// Checks the recorded DNS answers against Consul. With `RECORD` set, rewrites the case files with Consul's answers.
 #[test]
-fn consul_answers_dns_as_recorded() {
+fn consul_returns_the_recorded_dns_answers() {
     assert_cases_match_recordings("dns", "txt", |file| replay_dns(Binary::Consul, file));
 }
 
@@ -81,7 +81,7 @@ fn replay_dns(binary: Binary, file: &Path) -> String {
         write_config_file(folder.path(), "dns.json", &format!(r#"{{"dns_config": {dns}, "ports": {{"grpc": -1}}}}"#));
     let mut agent = Agent::start(binary, &["-dev", "-node=agent", &format!("-config-file={config}")]);
     agent.wait_for_leadership();
-    let answered = cases::dns::with_actual_answers(&case, &mut SocketDnsTarget { address: agent.address });
+    let answered = cases::dns::replay_and_record_answers(&case, &mut SocketDnsTarget { address: agent.address });
     if binary == Binary::Consul && std::env::var_os("RECORD").is_some() {
         fs::write(PathBuf::from(file), &answered).expect("the case is writable");
         return String::new();

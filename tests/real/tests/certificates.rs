@@ -41,14 +41,14 @@ fn a_client_reaches_its_server_with_each_kind_of_certificate() {
         );
         let client =
             site.start(&format!("c-{of_client}"), &[server.address], &[verify, &site.tls_file_settings(ca, of_client)]);
-        wait_for_write(&client);
+        wait_until_writable(&client);
     }
 }
 
 #[test]
 fn an_x509_v1_client_certificate_is_accepted_only_if_a_ca_signed_it() {
     let site = CertificateDirectory::new();
-    // `self_sign` gives every certificate the same subject, so the impostor's subject matches the CA's.
+    // The impostor has the same subject as the CA, because `self_sign` gives every certificate the same subject.
     site.self_sign("impostor", "");
     site.self_sign("leaf", "-addext basicConstraints=CA:FALSE");
     site.write("trusted.pem", &(site.read("ca.pem") + &site.read("leaf.pem")));
@@ -84,7 +84,7 @@ fn tls_cert_create_accepts_a_ca_with_a_non_pkcs8_key_and_repeated_subject_attrib
 }
 
 #[test]
-fn errors_about_an_unusable_certificate_say_how_to_fix_it() {
+fn the_error_for_an_unusable_certificate_includes_the_remedy() {
     let site = CertificateDirectory::new();
     site.issue("v1", "ca", "");
     site.issue("marked", "ca", &format!("{SERVER_NAME}\nbasicConstraints=CA:TRUE"));
@@ -134,7 +134,7 @@ fn only_the_configured_cipher_suites_are_negotiated() {
 }
 
 #[test]
-fn checks_use_the_agents_certificates_only_with_enable_agent_tls_for_checks() {
+fn a_check_uses_the_agent_certificate_only_if_enable_agent_tls_for_checks_is_set() {
     let site = CertificateDirectory::new();
     let files = site.tls_file_settings("ca", "server");
     let target =
@@ -191,7 +191,7 @@ fn an_auto_encrypt_client_serves_https_with_its_issued_certificate_across_restar
             &[VERIFY_HOSTNAME_CONFIG, HTTPS_PORT_CONFIG, &requesting, &acl("agent")],
         )
     };
-    // The second request comes from a client that already has a certificate.
+    // Start the client twice, so that it already has a certificate when it sends its second certificate request.
     for _ in 0..2 {
         let client = start();
         server.wait_for_line("issued a certificate");
@@ -211,7 +211,7 @@ fn an_auto_encrypt_client_serves_https_with_its_issued_certificate_across_restar
 }
 
 #[test]
-fn the_expiry_of_every_certificate_is_a_metric() {
+fn every_certificate_has_an_expiry_metric() {
     let site = CertificateDirectory::new();
     let more = "verify_incoming = true connect { enabled = true } telemetry { disable_hostname = true }";
     let server = site.start(
@@ -219,7 +219,7 @@ fn the_expiry_of_every_certificate_is_a_metric() {
         &[],
         &[SINGLE_SERVER_CONFIG, HTTPS_PORT_CONFIG, more, &site.tls_file_settings("ca", "server")],
     );
-    wait_for_write(&server);
+    wait_until_writable(&server);
     get(server.address, "/v1/agent/connect/ca/leaf/web");
     let metrics = request(server.address, "GET", "/v1/agent/metrics?format=prometheus", b"").text();
     for (name, days) in [
@@ -255,7 +255,7 @@ fn a_server_requires_agent_certificates_even_before_a_leader_is_elected() {
 }
 
 #[test]
-fn a_cluster_that_adopts_the_built_in_ca_elects_a_leader_after_a_power_cut() {
+fn a_leader_is_elected_if_all_servers_crash_during_a_switch_to_the_built_in_ca() {
     let site = CertificateDirectory::new();
     let (names, addresses) = (["one", "two", "three"], [unique_address(), unique_address(), unique_address()]);
     let role = "server = true bootstrap_expect = 3";
@@ -263,7 +263,7 @@ fn a_cluster_that_adopts_the_built_in_ca_elects_a_leader_after_a_power_cut() {
         [0, 1, 2].map(|place| site.start_at(addresses[place], names[place], &addresses, &[role, verify]))
     };
     let servers = start("");
-    servers.iter().for_each(wait_for_write);
+    servers.iter().for_each(wait_until_writable);
     for (name, server) in names.iter().zip(&servers) {
         site.write_agent_config(name, &[role, VERIFY_HOSTNAME_CONFIG]);
         let (succeeded, said) = server.run_cli(&["reload"]);
@@ -272,14 +272,14 @@ fn a_cluster_that_adopts_the_built_in_ca_elects_a_leader_after_a_power_cut() {
     drop(servers);
 
     let servers = start(VERIFY_HOSTNAME_CONFIG);
-    servers.iter().for_each(wait_for_write);
+    servers.iter().for_each(wait_until_writable);
     let mut plain = site.start("plain", &addresses, &[]);
     poll_until(AGENT_TIMEOUT, "rejection", || {
         plain.output_lines().iter().any(|line| line.contains("presented no certificate")).then_some(())
     });
 }
 
-fn wait_for_write(agent: &Agent) {
+fn wait_until_writable(agent: &Agent) {
     poll_until(AGENT_TIMEOUT, "successful write", || {
         (request(agent.address, "PUT", "/v1/kv/a", b"1").status == 200).then_some(())
     });

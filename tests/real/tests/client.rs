@@ -100,7 +100,7 @@ fn a_client_registers_services_in_the_catalog_under_its_own_node() {
     assert_eq!(put(&client, &format!("/v1/kv/lock?acquire={id}"), "x"), "true");
     put(&client, &format!("/v1/session/renew/{id}"), "");
 
-    // Entries that are deregistered externally are restored, with their health checks.
+    // If an entry is deregistered directly from the catalog, the client agent restores it with its health checks.
     let created = |found: &Value| found[0]["Service"]["CreateIndex"].as_u64();
     let before = created(&get(server.address, "/v1/health/service/web")).expect("an index");
     for gone in [r#"{"Node": "c1", "ServiceID": "web"}"#, r#"{"Node": "c1"}"#] {
@@ -240,7 +240,7 @@ fn a_client_reconnects_after_its_only_server_changes_address() {
 }
 
 #[test]
-fn a_client_started_with_the_join_flag_reconnects_after_its_only_server_moves() {
+fn a_client_with_the_join_flag_reconnects_after_its_only_server_changes_address() {
     assert_client_finds_moved_server("join");
 }
 
@@ -254,7 +254,7 @@ fn replacing_a_client_host_leaves_no_stale_services() {
     wait_for_service_health(&server, "door", has_one_instance);
     old.kill();
 
-    // A replacement host with the same name, an empty disk and a different address.
+    // Simulate a replacement host with the same name, an empty disk and a different address.
     std::fs::remove_dir_all(folder.path().join("c1")).expect("nobody uses it");
     let new = start_client(folder.path(), "c1", &[server.address]);
     poll_until(AGENT_TIMEOUT, "new client that answers", || Connection::open(new.address).ok());

@@ -1,10 +1,10 @@
 //! Third-party clients see no difference between lictor and Consul.
 
 use real::Binary;
-use real::story::Story;
+use real::story::ClientScenario;
 
 #[track_caller]
-fn assert_same_transcript(story: Story, lines_min: usize) {
+fn assert_same_transcript(story: ClientScenario, lines_min: usize) {
     let expected = story.run_against(Binary::Consul);
     let told = story.run_against(Binary::Lictor);
     assert!(expected.lines().count() >= lines_min, "the story is too short to prove anything:\n{expected}");
@@ -20,30 +20,30 @@ fn assert_same_transcript(story: Story, lines_min: usize) {
 
 #[test]
 fn python_consul_and_dig_get_the_same_results_from_lictor_and_consul() {
-    assert_same_transcript(Story::Python, 90);
+    assert_same_transcript(ClientScenario::Python, 90);
 }
 
 #[test]
 fn the_npm_client_gets_the_same_results_from_lictor_and_consul() {
-    assert_same_transcript(Story::Npm, 20);
+    assert_same_transcript(ClientScenario::Npm, 20);
 }
 
 #[test]
 fn python_consul_manages_tokens() {
-    assert_same_transcript(Story::PythonAccess, 20);
+    assert_same_transcript(ClientScenario::PythonAccess, 20);
 }
 
 #[test]
 fn py_consul_manages_tokens() {
-    assert_same_transcript(Story::PyConsulAccess, 35);
+    assert_same_transcript(ClientScenario::PyConsulAccess, 35);
 }
 
 #[test]
 fn npm_consul_manages_tokens() {
-    assert_same_transcript(Story::NpmAccess, 15);
+    assert_same_transcript(ClientScenario::NpmAccess, 15);
 }
 
 #[test]
 fn the_official_go_client_gets_the_same_results_from_lictor_and_consul() {
-    assert_same_transcript(Story::Go, 65);
+    assert_same_transcript(ClientScenario::Go, 65);
 }

@@ -42,10 +42,10 @@ fn start_server_with_performance(
 
 /// Starts three servers and waits until each has seen a leader.
 fn start_three_servers(folder: &Path) -> Vec<Agent> {
-    start_three_servers_with(FAST_ELECTIONS, folder)
+    start_three_servers_with_performance(FAST_ELECTIONS, folder)
 }
 
-fn start_three_servers_with(performance: &str, folder: &Path) -> Vec<Agent> {
+fn start_three_servers_with_performance(performance: &str, folder: &Path) -> Vec<Agent> {
     let addresses = [unique_address(), unique_address(), unique_address()];
     let start = |(name, address)| start_server_with_performance(performance, folder, name, address, &addresses);
     let mut servers: Vec<Agent> = ["one", "two", "three"].into_iter().zip(addresses).map(start).collect();
@@ -64,7 +64,8 @@ fn read_key(address: Ipv4Addr, key: &str) -> String {
     request(address, "GET", &format!("/v1/kv/{key}?raw"), b"").text()
 }
 
-/// Waits with blocking queries until the servers' health equals `wanted`: `(node, status)` pairs sorted by name.
+/// Uses blocking queries to wait until the servers' health equals `wanted`, which lists `(node, status)` pairs sorted
+/// by node name.
 fn wait_for_health(address: Ipv4Addr, wanted: &[(&str, &str)]) {
     let mut connection = Connection::open(address).expect("the agent accepts connections");
     let mut index = "0".to_owned();
@@ -114,7 +115,7 @@ fn temporary_directory() -> TempDir {
 const ALL_PASSING: [(&str, &str); 3] = [("one", "passing"), ("three", "passing"), ("two", "passing")];
 
 #[test]
-fn three_servers_form_a_cluster_and_any_of_them_answers() {
+fn three_servers_form_a_cluster_and_each_serves_requests() {
     let folder = temporary_directory();
     let (leading, others) = split_leader_and_followers(start_three_servers(folder.path()));
     wait_for_health(others[0].address, &ALL_PASSING);
@@ -129,7 +130,8 @@ fn three_servers_form_a_cluster_and_any_of_them_answers() {
     }
     let mut peers = Command::new(Binary::Lictor.path());
     peers.args(["operator", "raft", "list-peers"]).env("CONSUL_HTTP_ADDR", format!("{}:8500", others[1].address));
-    // Poll, because a server temporarily reports no leader after a second without contact with the leader.
+    // Poll, because a server that loses contact with the leader for one second temporarily reports that there is no
+    // leader.
     poll_until(AGENT_TIMEOUT, "list of a leader and two followers", || {
         let printed = String::from_utf8(peers.output().expect("the binary can be started").stdout).expect("text");
         (printed.lines().filter(|line| line.contains("follower")).count() == 2).then_some(())
@@ -162,8 +164,8 @@ fn a_cluster_survives_the_loss_of_its_leader_and_the_old_leader_rejoins() {
 
     leading.kill();
 
-    // Read first, which blocks until a new leader is elected. A write sent now could go to the dead leader and have an
-    // unknown outcome.
+    // Read before writing, because the read blocks until a new leader is elected. A write sent earlier could go to the
+    // dead leader and have an unknown outcome.
     assert_eq!(read_key(others[0].address, "before"), "1");
     put(others[0].address, "after", "2");
     assert_eq!(read_key(others[1].address, "before"), "1");
@@ -196,7 +198,7 @@ fn a_server_that_leaves_is_no_longer_a_peer() {
 #[test]
 fn a_leaving_server_serves_requests_during_leave_drain_time() {
     let folder = temporary_directory();
-    let (leading, mut others) = split_leader_and_followers(start_three_servers_with(
+    let (leading, mut others) = split_leader_and_followers(start_three_servers_with_performance(
         &format!("{FAST_ELECTIONS} leave_drain_time = \"1h\""),
         folder.path(),
     ));
@@ -241,7 +243,7 @@ fn servers_of_two_clusters_do_not_merge_their_raft_state() {
 }
 
 #[test]
-fn trace_logs_follow_a_write_and_a_check_across_servers() {
+fn a_kv_write_and_a_check_result_each_keep_their_trace_id_from_the_follower_to_the_leader() {
     let folder = temporary_directory();
     let addresses = [unique_address(), unique_address()];
     let traced = ["-server", "-bootstrap-expect=2", "-log-level=trace"];

@@ -1,4 +1,5 @@
-//! The entrypoint of the container image, started as root with the mounts and groups that an engine would set up.
+//! The entrypoint of the container image, started as root with the mounts and groups that a container engine would set
+//! up.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -9,11 +10,12 @@ use real::agent::{Agent, Binary};
 use real::http::get;
 use tempfile::TempDir;
 
-/// Starts the entrypoint in a mount namespace, after `setup` has run in a directory with `config` and `data`.
+/// Starts the entrypoint in a mount namespace. The shell script `setup` runs first, in a directory with the
+/// subdirectories `config` and `data`.
 fn start_entrypoint(setup: &str, variables: &[(&str, &str)]) -> (Agent, TempDir) {
     let root = tempfile::tempdir().expect("a temporary directory");
     fs::set_permissions(&root, fs::Permissions::from_mode(0o755)).expect("it exists");
-    // The image's user may have no access to the build directory.
+    // Bind-mount the binary, because the image's user may have no access to the build directory.
     let script = format!(
         r#"umask 022; mkdir config data; touch lictor; mount --bind "$0" lictor; ln -s lictor docker-entrypoint.sh
         {setup}
@@ -35,7 +37,7 @@ fn process_status(agent: &Agent, field: &str) -> String {
 }
 
 #[test]
-fn inline_configuration_keeps_its_place_among_the_files_of_a_read_only_directory() {
+fn inline_config_is_merged_in_file_order_even_if_the_config_directory_is_read_only() {
     let setup = r#"echo 'node_name = "first" datacenter = "first"' >config/a.hcl; echo 'datacenter = "last"' >config/z.hcl
         mount --bind -o ro config config"#;
     let inline = r#"{"node_name": "inline", "datacenter": "inline"}"#;
@@ -47,7 +49,7 @@ fn inline_configuration_keeps_its_place_among_the_files_of_a_read_only_directory
 }
 
 #[test]
-fn files_that_root_wrote_change_their_owner_but_link_targets_do_not() {
+fn the_entrypoint_changes_the_owner_of_root_owned_files_but_does_not_follow_symlinks() {
     let setup = "mkdir outside data/raft; touch outside/file data/raft/notes config/public.hcl config/private.hcl
         chmod 700 data/raft config/private.hcl; ln -s ../outside data/link";
     let (_agent, root) = start_entrypoint(setup, &[]);
@@ -58,7 +60,7 @@ fn files_that_root_wrote_change_their_owner_but_link_targets_do_not() {
 }
 
 #[test]
-fn the_agent_keeps_added_groups_and_gets_low_ports_only_on_request() {
+fn supplementary_groups_are_kept_and_privileged_ports_require_an_opt_in() {
     for (variables, capabilities) in
         [(&[][..], "0000000000000000"), (&[("CONSUL_ALLOW_PRIVILEGED_PORTS", "")][..], "0000000000000400")]
     {

@@ -205,7 +205,7 @@ fn container_services_stay_in_sync_across_agent_and_container_engine_restarts() 
 }
 
 #[test]
-fn a_check_runs_in_its_container() {
+fn a_check_command_is_executed_inside_its_container() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let engine = Engine::start(folder.path());
     let text = format!("containers {{ socket = \"{}\" }}", engine.socket.display());
@@ -305,7 +305,7 @@ fn a_paused_or_unhealthy_container_is_critical_until_it_recovers() {
 }
 
 #[test]
-fn a_deregistered_service_of_a_running_container_returns_as_critical() {
+fn a_deregistered_service_is_reregistered_as_critical_if_its_container_is_running() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let engine = Engine::start(folder.path());
     let env = ["SERVICE_NAME=web", "SERVICE_ID=web", "SERVICE_CHECK_TTL=1h", "SERVICE_CHECK_INITIAL_STATUS=passing"];
@@ -313,14 +313,15 @@ fn a_deregistered_service_of_a_running_container_returns_as_critical() {
     let agent = start_agent_watching(&engine);
     get_until(agent.address, "/v1/health/checks/web", |found| found[0]["Status"] == "passing");
 
-    // `deregister_critical_service_after` removes a service in the same way, but only after a minute.
+    // Deregister through the API to save time. `deregister_critical_service_after` removes a service in the same way,
+    // but only after a minute.
     assert_eq!(request(agent.address, "PUT", "/v1/agent/service/deregister/web", b"").status, 200);
 
     get_until(agent.address, "/v1/health/checks/web", |found| found[0]["Status"] == "critical");
 }
 
 #[test]
-fn a_shared_service_id_returns_to_the_container_that_still_runs() {
+fn a_shared_service_id_reverts_to_the_older_container_when_the_newer_one_stops() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let engine = Engine::start(folder.path());
     let env = ["SERVICE_NAME=web", "SERVICE_ID=web"];
@@ -357,7 +358,7 @@ fn a_hanging_command_is_not_started_again_after_an_agent_restart() {
     });
     assert_eq!(engine.state().hanging.len(), 1);
 
-    // Another command in the same container is not held back.
+    // The hanging command does not block a different command in the same container.
     let check = json!({"Name": "other", "DockerContainerID": id, "Args": ["true"], "Interval": "1s", "Timeout": "1s"});
     assert_eq!(request(agent.address, "PUT", "/v1/agent/check/register", check.to_string().as_bytes()).status, 200);
     poll_until(AGENT_TIMEOUT, "the other command", || (engine.state().hanging.len() == 2).then_some(()));
@@ -368,7 +369,7 @@ fn a_hanging_command_is_not_started_again_after_an_agent_restart() {
 }
 
 #[test]
-fn a_misspelled_check_label_is_logged_once_with_the_valid_name() {
+fn a_misspelled_check_label_is_logged_once_with_a_suggested_spelling() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let engine = Engine::start(folder.path());
     let mut agent = start_agent_watching(&engine);
@@ -377,7 +378,8 @@ fn a_misspelled_check_label_is_logged_once_with_the_valid_name() {
     let line = agent.wait_for_line("SERVICE_80_CHECK_HTPP");
     assert!(line.contains("did you mean SERVICE_80_CHECK_HTTP?") && !line.contains("hunter2"), "{line}");
 
-    // Events are handled in order, so the second container's warning follows the update of the first container.
+    // Trigger an update of the first container. The agent must not repeat the warning. The agent handles events in
+    // order, so it has finished the update by the time it warns about the second container.
     engine.emit_event(id, "health_status");
     engine.start_container("bbbbbbbbbbbbbbbb", "db", &["SERVICE_NAME=db", "SERVICE_CHEK_TCP=yes"], 8002);
     agent.wait_for_line("did you mean SERVICE_CHECK_TCP?");

@@ -1,4 +1,4 @@
-//! Sites, federated datacenters and peers find an address and a transport that work.
+//! How sites, federated datacenters and peers find a working address and transport.
 
 #![expect(clippy::disallowed_types, reason = "processes run in real time")]
 
@@ -15,13 +15,14 @@ use serde_json::json;
 
 const WAN_PORT: u16 = 8302;
 
-/// The idle timeout of a connection to a peer, less a margin for the time between its last packet and the kill.
+/// The idle timeout of a peer connection, minus a margin. The margin allows for the time between the connection's last
+/// packet and the moment when the test kills the peer.
 const PEER_IDLE_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// How long a read waits for one connection to a peer before it tries the next.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The bit of a QUIC packet's first byte that only handshake packets have.
+/// This bit of a QUIC packet's first byte is set only in handshake packets.
 const LONG_HEADER_BIT: u8 = 0x80;
 
 fn start_datacenter(address: Ipv4Addr, name: &str, more: &[&str]) -> Agent {
@@ -43,8 +44,8 @@ fn wait_until_reachable(from: &Agent, datacenter: &str) {
     });
 }
 
-/// Starts the datacenter `hub` behind a firewall for one client. The firewall forwards TCP, and the UDP packets whose
-/// first byte satisfies `passes`. Returns the agent and its public address.
+/// Starts the datacenter `hub` behind a firewall that supports only one client. The firewall forwards all TCP traffic,
+/// but forwards a UDP packet only if its first byte satisfies `passes`. Returns the agent and its public address.
 fn start_hub_behind_firewall(passes: fn(u8) -> bool) -> (Agent, SocketAddr) {
     let (host, public) = (unique_address(), SocketAddr::from((unique_address(), WAN_PORT)));
     let server = SocketAddr::from((host, WAN_PORT));
@@ -104,14 +105,14 @@ fn assert_web_address(agent: &Agent, peer: &str, address: &str) {
 }
 
 #[test]
-fn a_site_connects_over_tcp_if_only_quic_handshakes_pass() {
+fn a_site_connects_over_tcp_if_a_firewall_drops_quic_after_the_handshake() {
     let (hub, _) = start_hub_behind_firewall(is_handshake_packet);
     let _shop = join(&hub, "-site");
     assert_eq!(get(hub.address, "/v1/site/shop")["Transport"], "tcp");
 }
 
 #[test]
-fn a_datacenter_federates_over_tcp_if_only_quic_handshakes_pass() {
+fn a_datacenter_federates_over_tcp_if_a_firewall_drops_quic_after_the_handshake() {
     join(&start_hub_behind_firewall(is_handshake_packet).0, "-wan");
 }
 
@@ -121,7 +122,7 @@ fn a_datacenter_federates_over_tcp_if_udp_is_blocked() {
 }
 
 #[test]
-fn clusters_peer_over_tcp_if_only_quic_handshakes_pass() {
+fn peering_uses_tcp_if_a_firewall_drops_quic_after_the_handshake() {
     let (hub, public) = start_hub_behind_firewall(is_handshake_packet);
     let shop = start_datacenter(unique_address(), "shop", &[]);
     export_web(&hub, "192.0.2.1", "shop");
@@ -130,7 +131,7 @@ fn clusters_peer_over_tcp_if_only_quic_handshakes_pass() {
 }
 
 #[test]
-fn a_rebuilt_accepting_cluster_answers_as_soon_as_it_is_peered_again() {
+fn a_rebuilt_peering_acceptor_responds_as_soon_as_the_peering_is_reestablished() {
     let (address, shop) = (unique_address(), start_datacenter(unique_address(), "shop", &[]));
     for web in ["192.0.2.1", "192.0.2.2", "192.0.2.3"] {
         let hub = start_datacenter(address, "hub", &[]);
@@ -141,7 +142,8 @@ fn a_rebuilt_accepting_cluster_answers_as_soon_as_it_is_peered_again() {
     }
 }
 
-/// Replaces the agent of `datacenter` with an empty one that restores its snapshot.
+/// Saves a snapshot of the agent of `datacenter`, replaces the agent with one that has no data, and restores the
+/// snapshot on the new agent.
 fn restore_on_empty_disk(agent: Agent, datacenter: &str) -> Agent {
     let (folder, address) = (tempfile::tempdir().expect("a temporary directory"), agent.address);
     let snapshot = folder.path().join("backup.snap").display().to_string();
@@ -152,10 +154,11 @@ fn restore_on_empty_disk(agent: Agent, datacenter: &str) -> Agent {
     restored
 }
 
-/// Waits until `peer` answers a query at the first attempt, and asserts that the dead connection is still open then.
+/// Waits until a query to `peer` succeeds on the first connection attempted. Asserts that this happens before the old,
+/// dead connection reaches its idle timeout.
 fn assert_peer_answers_before_the_idle_timeout(agent: &Agent, peer: &str, killed: Instant) {
     poll_until(AGENT_TIMEOUT, "prompt answer", || {
-        // A new name each time avoids a cached response.
+        // Query a new service name each time, to avoid a cached response.
         let (sent, name) = (Instant::now(), killed.elapsed().as_nanos());
         let path = format!("/v1/catalog/service/web-{name}?peer={peer}");
         (request(agent.address, "GET", &path, b"").status == 200 && sent.elapsed() < ATTEMPT_TIMEOUT).then_some(())
@@ -164,7 +167,7 @@ fn assert_peer_answers_before_the_idle_timeout(agent: &Agent, peer: &str, killed
 }
 
 #[test]
-fn a_restored_accepting_cluster_answers_before_its_dead_connection_times_out() {
+fn a_restored_peering_acceptor_responds_before_the_old_connection_times_out() {
     let [hub, shop] = ["hub", "shop"].map(|name| start_datacenter(unique_address(), name, &[]));
     establish_peering(&hub, &shop, &[]);
     let (killed, _hub) = (Instant::now(), restore_on_empty_disk(hub, "hub"));
@@ -172,21 +175,22 @@ fn a_restored_accepting_cluster_answers_before_its_dead_connection_times_out() {
 }
 
 #[test]
-fn a_restored_dialing_cluster_answers_before_its_dead_connection_times_out() {
+fn a_restored_peering_dialer_responds_before_the_old_connection_times_out() {
     let [hub, mut shop] = ["hub", "shop"].map(|name| start_datacenter(unique_address(), name, &[]));
     establish_peering(&hub, &shop, &[]);
-    // Repeat, because the new connection may be preferred by chance, for its round-trip time.
+    // Repeat, because a single round could pass by chance: the agent might choose the new connection only because it
+    // has a lower round-trip time.
     for _ in 0..5 {
         let killed = Instant::now();
         shop = restore_on_empty_disk(shop, "shop");
-        // A response shows that both sides have the new connection.
+        // Query `hub` from `shop` first. A response to that query shows that both sides have the new connection.
         assert_peer_answers_before_the_idle_timeout(&shop, "hub", killed);
         assert_peer_answers_before_the_idle_timeout(&hub, "shop", killed);
     }
 }
 
 #[test]
-fn a_site_listens_on_tcp_only_once_another_cluster_may_dial_it() {
+fn a_site_opens_its_wan_tcp_port_only_once_another_cluster_may_dial_the_site() {
     let hub = start_datacenter(unique_address(), "hub", &[]);
     let shop = join(&hub, "-site");
     let accepts_tcp = || TcpStream::connect((shop.address, WAN_PORT)).is_ok();
@@ -220,7 +224,7 @@ fn a_cluster_is_disconnected_when_another_cluster_takes_over_its_peering() {
 }
 
 #[test]
-fn a_restarted_site_finds_the_hub_servers_that_joined_while_it_was_connected() {
+fn a_restarted_site_connects_to_hub_servers_that_joined_while_the_site_was_connected() {
     let folder = tempfile::tempdir().expect("a temporary directory");
     let start = |node: &str, address, more: &[&str]| {
         Agent::start_member(folder.path(), node, address, &[], &[&["-server"], more].concat())

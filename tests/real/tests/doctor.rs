@@ -127,7 +127,7 @@ fn doctor_reports_every_injected_problem() {
         wait_for_report(&host, |problems| planted.iter().all(|(check, text)| has_problem(problems, check, text)));
     assert_eq!(code, Some(2));
 
-    // Fixed problems disappear.
+    // After a problem is fixed, it disappears from the report.
     pool.network().heal();
     pool.set_clock(0, "+0");
     fs::remove_file(filler).unwrap();

@@ -13,10 +13,10 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 /// The maximum time from losing the leader to accepting writes again, if the first election succeeds.
-const FAILOVER_MAX: Duration = Duration::from_secs(3);
+const FAILOVER_DURATION_MAX: Duration = Duration::from_secs(3);
 
 /// The longest election timeout at default timing. Each split vote adds one election timeout to a failover.
-const ELECTION_MAX: Duration = Duration::from_millis(1200);
+const ELECTION_TIMEOUT_MAX: Duration = Duration::from_millis(1200);
 
 /// The timeout for every wait that has no limit of its own.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -55,10 +55,13 @@ fn writes_resume_within_3_seconds_of_killing_the_leader() {
     poll_until(TIMEOUT, "acknowledged write", || pool.put(others[0], "after", "2").then_some(()));
     let took = died.elapsed();
 
-    // Both followers sometimes time out at the same moment and vote for themselves.
+    // Allow for split votes, because both followers sometimes time out at the same moment and vote for themselves.
     let split_votes = term(&pool) - first_term - 1;
     println!("writes were accepted again after {} ms and {split_votes} split votes", took.as_millis());
-    assert!(split_votes <= 3 && took < FAILOVER_MAX + split_votes * ELECTION_MAX, "{took:?}, {split_votes}");
+    assert!(
+        split_votes <= 3 && took < FAILOVER_DURATION_MAX + split_votes * ELECTION_TIMEOUT_MAX,
+        "{took:?}, {split_votes}"
+    );
     assert_eq!(pool.read_kv_value(others[1], "before", "").as_deref(), Some("1"));
     pool.start_agent(lost);
     poll_until(TIMEOUT, "leader that caught up", || {
@@ -66,9 +69,9 @@ fn writes_resume_within_3_seconds_of_killing_the_leader() {
     });
 }
 
-/// Checks for stale reads because a paused leader briefly believes that it is still the leader when it resumes.
+/// When a paused leader resumes, it briefly believes that it is still the leader, so it could serve stale reads.
 #[test]
-fn a_paused_leader_serves_no_stale_default_reads_when_it_resumes() {
+fn a_resumed_leader_serves_no_stale_data_in_the_default_consistency_mode() {
     let mut pool = start_three_servers();
     let sleeper = pool.wait_for_agreed_leader();
     let others = other_servers(&pool, sleeper);
@@ -93,15 +96,15 @@ fn a_paused_leader_serves_no_stale_default_reads_when_it_resumes() {
     poll_until(TIMEOUT, "answer of the one that slept", || {
         pool.read_kv_value(sleeper, "key", "").filter(|value| value == "new")
     });
-    // If the election was slow, the other servers marked the paused server as failed. That server refutes the failure
-    // when it learns of it.
+    // Poll, because the other servers may have marked the paused server as failed during a slow election. The resumed
+    // server refutes that status when it learns of it.
     poll_until(TIMEOUT, "member that is alive", || {
         pool.status_of(sleeper, others[0]).filter(|status| *status == "alive")
     });
 }
 
 #[test]
-fn a_partitioned_follower_is_marked_failed_and_catches_up_after_healing() {
+fn a_partitioned_follower_is_marked_as_failed_and_catches_up_when_the_network_heals() {
     let pool = Pool::start(&Plan { servers: 3, config: QUICK_GOSSIP, ..Plan::default() });
     let leader = pool.wait_for_agreed_leader();
     let others = other_servers(&pool, leader);
@@ -122,7 +125,7 @@ fn a_partitioned_follower_is_marked_failed_and_catches_up_after_healing() {
 }
 
 #[test]
-fn a_partitioned_leader_rejects_writes_and_default_reads() {
+fn a_partitioned_leader_rejects_writes_and_default_consistency_reads() {
     let pool = start_three_servers();
     let lost = pool.wait_for_agreed_leader();
     let others = other_servers(&pool, lost);
@@ -181,7 +184,8 @@ fn a_member_without_udp_stays_alive() {
     let mute = 2;
 
     pool.network().block_udp(&[mute]);
-    // Cut off each client agent in turn. All servers must stay alive for as long as detecting these failures takes.
+    // Cut off each client agent in turn. Until the cluster detects that the client has failed, all servers must remain
+    // listed as alive.
     for dead in pool.clients() {
         pool.network().cut_off(&[dead]);
         poll_until(TIMEOUT, "failed member", || {
@@ -218,8 +222,8 @@ fn wall_clock_jumps_do_not_disrupt_the_cluster() {
     let other = other_servers(&pool, leader)[0];
     let term = || pool.get(other, "/v1/agent/self").map(|about| about["Stats"]["raft"]["term"].clone());
     let before = term();
-    // Wait for the node to be in the catalog, which a session requires. A new leader announces itself before it
-    // registers the nodes.
+    // Wait until the node is in the catalog, because a session requires a registered node. A new leader announces
+    // itself before it registers the nodes.
     let health = format!("/v1/health/node/{}", pool.name(other));
     poll_until(TIMEOUT, "node in the catalog", || pool.get(other, &health).filter(|it| it[0]["Status"] == "passing"));
     let created = pool.request(other, "PUT", "/v1/session/create", br#"{"TTL": "10s"}"#).expect("it answers").text();
@@ -240,7 +244,7 @@ fn wall_clock_jumps_do_not_disrupt_the_cluster() {
 }
 
 #[test]
-fn no_request_through_a_client_fails_during_a_rolling_restart() {
+fn requests_through_a_client_agent_never_fail_during_a_rolling_restart() {
     let mut pool = Pool::start(&Plan { servers: 3, clients: 1, ..Plan::default() });
     let client = pool.clients().start;
     let mut connection = pool.host(client).connect().expect("the agent accepts connections");
@@ -328,7 +332,7 @@ fn a_server_with_a_full_disk_catches_up_without_a_restart() {
         pool.get(other, "/v1/catalog/service/late")?.get(0).cloned()
     });
 
-    disk.free_space();
+    disk.remove_filler_file();
     for (key, _) in acknowledged {
         poll_until(TIMEOUT, "acknowledged write on the server whose disk was full", || {
             pool.read_kv_value(full, &key, "&stale")

@@ -169,7 +169,7 @@ fn a_site_can_access_other_datacenters_only_if_a_site_policy_allows_it() {
 }
 
 #[test]
-fn the_hub_forwards_the_permissions_of_a_token_to_a_site_but_not_the_token() {
+fn the_hub_forwards_token_permissions_to_a_site_without_sending_the_token() {
     let disks = DataDirectories::new();
     let hub = disks.start("hub", "hub", &[&default_deny_acl_flag(ROOT_TOKEN)]);
     let mut open = disks.start_site(&hub, "open", &["-log-level=debug"]);
@@ -276,7 +276,7 @@ fn a_new_device_waits_for_approval_and_a_clone_is_rejected() {
 }
 
 #[test]
-fn sites_return_to_a_hub_that_was_restored_on_a_new_machine() {
+fn sites_reconnect_to_a_hub_that_was_restored_on_a_new_machine() {
     let disks = DataDirectories::new();
     let hub = disks.start("hub", "hub", &[]);
     let [_early, moved] = ["early", "moved"].map(|name| disks.start_site(&hub, name, &[]));

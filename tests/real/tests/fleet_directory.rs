@@ -36,7 +36,7 @@ fn write(path: &Path, content: impl AsRef<[u8]>) {
 }
 
 #[test]
-fn fleet_plan_and_fleet_apply_preview_and_store_a_fleet_directory() {
+fn a_fleet_directory_is_previewed_by_fleet_plan_and_stored_by_fleet_apply() {
     let disk = tempfile::tempdir().unwrap();
     let start = |name: &str, more: &str| {
         let arguments = ["-server", "-bootstrap", "-datacenter", name, more];
@@ -132,7 +132,7 @@ fn fleet_plan_and_fleet_apply_preview_and_store_a_fleet_directory() {
 }
 
 #[test]
-fn only_one_of_several_concurrent_applies_wins() {
+fn only_one_fleet_apply_succeeds_when_several_run_concurrently() {
     let disk = tempfile::tempdir().unwrap();
     let addresses = [(); 4].map(|()| unique_address());
     let start = |(index, address): (usize, &_)| {

@@ -55,7 +55,7 @@ impl Hub {
         start_server(self.root.path(), name, &["-retry-join-wan", invitation.lines().next().expect("an invitation")])
     }
 
-    fn wait_until_sites_run(&self, count: usize, revision: u64) {
+    fn wait_until_sites_run_revision(&self, count: usize, revision: u64) {
         poll_until(AGENT_TIMEOUT, &format!("{count} sites with revision {revision}"), || {
             let sites = self.json("site list", &[]);
             let runs = |site: &&Value| {
@@ -66,7 +66,8 @@ impl Hub {
         });
     }
 
-    /// Applies an assignment for all sites. The history shows the outcome.
+    /// Applies an assignment for all sites. Ignores the command's result, because the tests read the outcome from the
+    /// history.
     fn apply(&self, items: &str, flags: &[&str]) {
         let directory: PathBuf = self.root.path().join("fleet");
         fs::create_dir_all(&directory).expect("a writable directory");
@@ -93,7 +94,7 @@ fn assert_lines_start_with(lines: &[String], expected: &[&str]) {
     assert!(is_match, "expected {expected:#?}, found {lines:#?}");
 }
 
-fn price(value: u32) -> String {
+fn price_keys_block(value: u32) -> String {
     format!(r#"keys "config/" {{ values = {{ price = "{value}" }} }}"#)
 }
 
@@ -101,10 +102,10 @@ fn price(value: u32) -> String {
 fn the_history_lists_the_events_of_successful_and_failed_rollouts() {
     let hub = Hub::start();
     let _sites = ["shop-1", "shop-2"].map(|name| hub.start_site(name, &[]));
-    hub.wait_until_sites_run(2, 0);
+    hub.wait_until_sites_run_revision(2, 0);
     let (stored, started) = ("token revision-stored", "token rollout-started replaces revision");
 
-    hub.apply(&price(1), &["-stages=name=shop-1", "-wait=1s", "-author=ci", "-message=<b>New</b> prices"]);
+    hub.apply(&price_keys_block(1), &["-stages=name=shop-1", "-wait=1s", "-author=ci", "-message=<b>New</b> prices"]);
     let good = [
         "token revision-stored author ci: <b>New</b> prices",
         "token rollout-started replaces revision 0 at 2 sites, in the stages name=shop-1, 100%",
@@ -119,11 +120,12 @@ fn the_history_lists_the_events_of_successful_and_failed_rollouts() {
     let mut rejected = poll_until(AGENT_TIMEOUT, "the rejection", || {
         Some(hub.history(&["-revision=2"])).filter(|lines| lines.iter().any(|line| line.contains("site-rejected")))
     });
-    // The rejection and the gate's verdict are separate writes, in either order.
+    // Leave the `site-rejected` event out of the comparison. That event and the rollout gate's decision are separate
+    // writes, which can occur in either order.
     rejected.retain(|line| !line.starts_with("hub site-rejected shop-1: ") || !line.contains("template_directories"));
     let undone = "hub rollout-undone back to revision 1: 1 of 1";
     assert_lines_start_with(&rejected, &[stored, started, "hub site-failed shop-1: ", undone]);
-    hub.wait_until_sites_run(2, 1);
+    hub.wait_until_sites_run_revision(2, 1);
 
     let failing = r#"service { name = "till" check { name = "printer" ttl = "1s" } }"#;
     hub.apply(failing, &["-stages=name=shop-2", "-wait=1s", "-on-failure=halt"]);
@@ -132,9 +134,9 @@ fn the_history_lists_the_events_of_successful_and_failed_rollouts() {
     let undone = "token rollout-undone back to revision 1";
     assert_lines_start_with(&halted, &[stored, started, "hub site-failed shop-2: ", "hub rollout-halted", undone]);
     assert!(halted[2].contains("till") && halted[3].contains("shop-2"), "{halted:#?}");
-    hub.wait_until_sites_run(2, 1);
+    hub.wait_until_sites_run_revision(2, 1);
 
-    hub.apply(&price(0), &["-stages=name=shop-1", "-wait=1h", "-detach"]);
+    hub.apply(&price_keys_block(0), &["-stages=name=shop-1", "-wait=1h", "-detach"]);
     ["rollout pause", "rollout resume", "rollout undo"].iter().for_each(|command| drop(hub.run(command, &[])));
     let withdrawn = [stored, started, "token rollout-paused", "token rollout-resumed", undone];
     assert_lines_start_with(&hub.history(&["-revision=4"]), &withdrawn);
@@ -162,9 +164,9 @@ fn a_restore_keeps_the_events_that_are_newer_than_the_backup() {
     let hub = Hub::start();
     hub.run("invite", &["-site"]);
     let backup = hub.root.path().join("backup.snap");
-    hub.apply(&price(1), &["-detach"]);
+    hub.apply(&price_keys_block(1), &["-detach"]);
     hub.run("snapshot save", &[backup.to_str().unwrap()]);
-    hub.apply(&price(2), &["-detach"]);
+    hub.apply(&price_keys_block(2), &["-detach"]);
     hub.run("snapshot restore", &[backup.to_str().unwrap()]);
     let status = || get(hub.agent.address, &format!("/v1/fleet/rollout?token={TOKEN}"));
     assert!(status()["Hold"]["Since"].is_string(), "{}", status());
@@ -176,13 +178,13 @@ fn a_restore_keeps_the_events_that_are_newer_than_the_backup() {
 }
 
 #[test]
-fn changes_and_overrides_of_maintenance_windows_are_listed() {
+fn maintenance_window_changes_and_overrides_are_listed_in_the_history() {
     let hub = Hub::start();
     hub.run("invite", &["-site"]);
     let path = format!("/v1/sites/window/night?token={TOKEN}");
     let window = br#"{"Start": "02:00", "End": "04:00", "TimeZone": "UTC"}"#;
     assert_eq!(request(hub.agent.address, "PUT", &path, window).status, 200);
-    hub.apply(&price(1), &["-emergency", "-detach"]);
+    hub.apply(&price_keys_block(1), &["-emergency", "-detach"]);
     assert_eq!(request(hub.agent.address, "DELETE", &path, b"").status, 200);
     let expected = [
         "token window-changed night: daily 02:00-04:00 in UTC, for all sites",
@@ -195,12 +197,12 @@ fn changes_and_overrides_of_maintenance_windows_are_listed() {
 }
 
 #[test]
-fn a_failure_after_a_complete_rollout_wakes_blocking_queries_and_is_listed() {
+fn a_site_failure_after_a_rollout_wakes_blocking_queries_and_appears_in_the_history() {
     let hub = Hub::start();
     let site = hub.start_site("shop-1", &[]);
-    hub.wait_until_sites_run(1, 0);
-    hub.apply(&price(1), &[]);
-    hub.wait_until_sites_run(1, 1);
+    hub.wait_until_sites_run_revision(1, 0);
+    hub.apply(&price_keys_block(1), &[]);
+    hub.wait_until_sites_run_revision(1, 1);
     let path = format!("/v1/fleet/rollout?token={TOKEN}");
     let before = request(hub.agent.address, "GET", &path, b"");
     let index = before.header("x-consul-index").expect("an index");
@@ -218,7 +220,7 @@ fn a_failure_after_a_complete_rollout_wakes_blocking_queries_and_is_listed() {
 }
 
 #[test]
-fn changes_of_site_policies_are_listed_without_their_rules() {
+fn the_history_lists_site_policy_changes_without_the_policy_rules() {
     let hub = Hub::start();
     hub.run("site policy write", &["-service=orders", "shops"]);
     hub.run("site policy write", &["-service=orders", "-from=ring=2", "-to=role=depot", "shops"]);

@@ -29,16 +29,17 @@ fn start_server(folder: &Path) -> Agent {
 fn invite(server: &Agent, words: &[&str]) -> String {
     let (succeeded, said) = server.run_cli(&[&["invite"], words].concat());
     assert!(succeeded, "{said}");
-    // The output has a note after the invitation, because these servers listen on loopback.
+    // Take only the first line, which is the invitation. The command also prints a note, because these servers listen
+    // on loopback.
     said.lines().next().expect("it says something").to_owned()
 }
 
 /// Starts an agent that is configured with only an invitation.
 fn join(folder: &Path, name: &str, invitation: &str) -> Agent {
-    join_with(folder, name, invitation, "")
+    start_invited_agent_with_settings(folder, name, invitation, "")
 }
 
-fn join_with(folder: &Path, name: &str, invitation: &str, settings: &str) -> Agent {
+fn start_invited_agent_with_settings(folder: &Path, name: &str, invitation: &str, settings: &str) -> Agent {
     let settings = format!("-config-file={}", write_config_file(folder, &format!("{name}.hcl"), settings));
     let (node, data_dir) = (format!("-node={name}"), format!("-data-dir={}", folder.join(name).display()));
     Agent::start_at(unique_address(), Binary::Lictor, &[&node, &data_dir, &settings, &format!("-join={invitation}")])
@@ -84,7 +85,7 @@ fn invited_servers_and_clients_start_with_all_tls_verification_enabled() {
             "server = {} verify_incoming = true verify_outgoing = true verify_server_hostname = true",
             !words.is_empty()
         );
-        let mut agent = join_with(folder.path(), name, &invite(&server, words), &settings);
+        let mut agent = start_invited_agent_with_settings(folder.path(), name, &invite(&server, words), &settings);
         agent.wait_for_line("agent running!");
         poll_until(AGENT_TIMEOUT, "successful write", || {
             (request(agent.address, "PUT", "/v1/kv/a", b"1").status == 200).then_some(())
@@ -93,7 +94,7 @@ fn invited_servers_and_clients_start_with_all_tls_verification_enabled() {
 }
 
 #[test]
-fn a_client_keeps_working_through_the_revocation_of_a_server_until_it_is_revoked_itself() {
+fn a_client_keeps_working_after_a_server_is_revoked_but_not_after_its_own_revocation() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let server = start_server(folder.path());
     let run = |words: &[&str]| {
@@ -102,7 +103,8 @@ fn a_client_keeps_working_through_the_revocation_of_a_server_until_it_is_revoked
         output
     };
     let settings = "server = true verify_incoming = true verify_outgoing = true";
-    let mut second = join_with(folder.path(), "second", &invite(&server, &["-server"]), settings);
+    let mut second =
+        start_invited_agent_with_settings(folder.path(), "second", &invite(&server, &["-server"]), settings);
     second.wait_for_line("agent running!");
     let mut client = join(folder.path(), "client", &invite(&server, &[]));
     client.wait_for_line("agent running!");
@@ -182,7 +184,7 @@ fn auto_encrypt_issues_certificates_to_clients() {
 }
 
 #[test]
-fn a_new_invitation_moves_a_client_to_new_servers_and_a_used_invitation_changes_nothing() {
+fn a_client_needs_an_unused_invitation_to_move_to_a_new_cluster() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let wait_for_write = |client: &mut Agent, server: &Agent, key: &str| {
         client.wait_for_line("agent running!");
@@ -202,7 +204,12 @@ fn a_new_invitation_moves_a_client_to_new_servers_and_a_used_invitation_changes_
     wait_for_write(&mut client, &new, "moved");
     client.kill();
 
-    let mut client = join_with(folder.path(), "client", &used, &format!(r#"retry_join = ["{}"]"#, new.address));
+    let mut client = start_invited_agent_with_settings(
+        folder.path(),
+        "client",
+        &used,
+        &format!(r#"retry_join = ["{}"]"#, new.address),
+    );
     wait_for_write(&mut client, &new, "stayed");
     let has_tried = |line: &String| line.contains("keeping the stored certificate");
     poll_until(AGENT_TIMEOUT, "rejection", || client.output_lines().iter().any(has_tried).then_some(()));

@@ -51,7 +51,7 @@ fn write_until_killed(
 }
 
 #[test]
-fn acknowledged_writes_survive_a_hundred_kills() {
+fn acknowledged_writes_survive_when_the_server_is_killed_100_times() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let data_dir = format!("-data-dir={}", folder.path().display());
     let address = unique_address();
@@ -77,7 +77,7 @@ fn acknowledged_writes_survive_a_hundred_kills() {
             })
             .collect();
         drop(report);
-        // Kill after a number of writes that varies by round, not after a delay.
+        // Kill the agent after a number of writes, not after a delay. The number varies by round.
         let writes = 1 + (round * 37) % 211;
         for _ in 0..writes {
             let write = acknowledged.recv_timeout(Duration::from_secs(30)).expect("writes go on until the kill");
@@ -169,7 +169,7 @@ fn a_server_reads_data_directories_of_every_format_version() {
 }
 
 #[test]
-fn a_hub_keeps_the_fleet_in_a_data_directory_of_version_0_7() {
+fn a_hub_loads_its_fleet_from_a_data_directory_written_by_version_0_7() {
     let folder = unpack(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../cases/data/format-4-hub.tar.gz"));
     let data = format!("-data-dir={}", folder.path().display());
     let acl = r#"-hcl=acl { enabled = true default_policy = "deny" tokens { default = "golden-management" } }"#;

@@ -26,7 +26,7 @@ fn get(agent: &Agent, path: &str) -> String {
 }
 
 /// Waits with blocking queries until the response contains `text`.
-fn wait_until(agent: &Agent, path: &str, text: &str) {
+fn wait_until_response_contains(agent: &Agent, path: &str, text: &str) {
     let mut connection = Connection::open(agent.address).expect("the agent accepts connections");
     let mut index = 0;
     loop {
@@ -58,7 +58,7 @@ fn the_agent_exits_on_sigint_as_consul_does() {
 }
 
 #[test]
-fn validation_fails_for_the_definitions_and_certificates_that_would_stop_a_start() {
+fn validation_rejects_definitions_and_certificates_that_would_prevent_startup() {
     let directory = tempfile::tempdir().unwrap();
     let data_dir = directory.path().join("data");
     let validate = |text: &str| {
@@ -81,7 +81,7 @@ fn validation_fails_for_the_definitions_and_certificates_that_would_stop_a_start
 }
 
 #[test]
-fn leave_exits_with_code_0() {
+fn the_agent_exits_with_code_0_after_a_leave_request() {
     for binary in [Binary::Consul, Binary::Lictor] {
         let mut agent = Agent::start(binary, &["-dev"]);
         agent.wait_for_leadership();
@@ -137,11 +137,11 @@ fn a_reload_changes_the_metadata_of_the_node() {
     write_config_file(folder.path(), "meta.hcl", "node_meta { rack = \"two\" }");
     assert_eq!(put(&agent, "/v1/agent/reload", ""), 200);
     assert!(get(&agent, "/v1/agent/self").contains("\"rack\": \"two\""));
-    wait_until(&agent, "/v1/catalog/nodes", "\"rack\": \"two\"");
+    wait_until_response_contains(&agent, "/v1/catalog/nodes", "\"rack\": \"two\"");
 }
 
 #[test]
-fn a_definition_that_cannot_be_registered_fails_startup() {
+fn startup_fails_if_a_definition_cannot_be_registered() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     for (name, definition, reason) in [
         (
@@ -182,7 +182,7 @@ fn the_api_answers_on_a_unix_socket() {
 }
 
 #[test]
-fn a_port_in_use_fails_startup_and_the_error_names_the_address() {
+fn startup_fails_if_a_port_is_in_use_and_the_error_includes_the_address() {
     let mut first = Agent::start(Binary::Lictor, &["-dev"]);
     first.wait_for_leadership();
     let (code, said) = Agent::start_at(first.address, Binary::Lictor, &["-dev"]).wait();
@@ -203,7 +203,7 @@ fn two_agents_cannot_share_a_data_dir() {
 }
 
 #[test]
-fn a_data_dir_that_is_a_file_is_refused_and_left_alone() {
+fn startup_fails_if_data_dir_is_a_file_and_the_file_is_not_modified() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let file = write_config_file(folder.path(), "data", "not a folder");
     let (code, said) = Agent::start(Binary::Lictor, &["-server", "-bootstrap", &format!("-data-dir={file}")]).wait();
@@ -244,8 +244,8 @@ fn a_full_disk_loses_no_acknowledged_writes() {
 fn an_idle_server_writes_nothing() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let agent = start_persistent_server(folder.path(), &[]);
-    wait_until(&agent, "/v1/catalog/node/life", "consul-network-segment");
-    wait_until(&agent, "/v1/health/node/life", "serfHealth");
+    wait_until_response_contains(&agent, "/v1/catalog/node/life", "consul-network-segment");
+    wait_until_response_contains(&agent, "/v1/health/node/life", "serfHealth");
     // Wait for the first leader to write the autopilot configuration in the background. The configuration has no index
     // until it is written.
     poll_until(AGENT_TIMEOUT, "settings of autopilot", || {
@@ -260,7 +260,8 @@ fn an_idle_server_writes_nothing() {
     };
     // A linearizable read returns only after all earlier writes are applied.
     get(&agent, "/v1/kv/nothing?consistent");
-    // The commit index of the last write is stored up to 2 seconds later (docs/storage.md).
+    // Wait 4 seconds, because the server stores the commit index up to 2 seconds after the last write
+    // (docs/storage.md).
     get(&agent, "/v1/kv/nothing?index=1&wait=4s&stale");
     let before = written();
     // Wait 2 seconds by the agent's own clock.

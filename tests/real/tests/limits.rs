@@ -76,7 +76,7 @@ fn a_client_receives_the_error_response_even_if_it_keeps_sending() {
 #[test]
 fn a_client_receives_the_memory_limit_error_even_if_it_keeps_sending() {
     let agent = start_leader(Binary::Lictor, &["-hcl=limits { memory = \"1GiB\" kv_max_value_size = 200000000 }"]);
-    // Two such bodies exceed the shared budget, which is 25% of the memory limit.
+    // Two bodies of this size exceed the shared budget, which is 25% of the memory limit.
     let head = head_of_put("/v1/kv/a", 150_000_000);
     let mut first = TcpStream::connect((agent.address, 8500)).expect("the agent accepts connections");
     first.set_read_timeout(Some(AGENT_TIMEOUT)).expect("a good timeout");

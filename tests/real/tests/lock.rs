@@ -13,7 +13,8 @@ use serde_json::Value;
 fn start_agent() -> Agent {
     let mut agent = Agent::start(Binary::Lictor, &["-dev"]);
     agent.wait_for_leadership();
-    // A session needs its node in the catalog, and the leader registers the node only after logging its leadership.
+    // Wait until the node is in the catalog, because a session requires a registered node. The leader registers the
+    // node only after it has logged its leadership.
     get_until(agent.address, "/v1/health/service/consul", |found| found[0].is_object());
     agent
 }
@@ -125,7 +126,7 @@ fn the_child_is_terminated_when_the_lock_is_lost() {
 }
 
 #[test]
-fn a_failed_child_fails_the_lock_command_only_if_the_exit_code_flag_is_set() {
+fn the_lock_command_propagates_a_child_failure_only_with_the_child_exit_code_flag() {
     let agent = start_agent();
     for (words, code) in [(&["jobs", "exit 3"][..], 0), (&["-child-exit-code", "jobs", "exit 3"], 2)] {
         let failed = run_lock_command(agent.address, words);

@@ -1,4 +1,4 @@
-//! The history of the values that plugin checks measure, as seen from each agent of a cluster.
+//! The history of values measured by plugin checks, as reported by each agent of a cluster.
 
 use std::net::Ipv4Addr;
 
@@ -22,7 +22,7 @@ fn call(agent: Ipv4Addr, method: &str, path: &str, body: &Value) -> (u16, Value)
     (response.status, serde_json::from_str(&response.text()).unwrap_or_else(|_| response.text().into()))
 }
 
-/// Polls until the history has at least two runs, and returns the current value of the series `value`.
+/// Polls until the history covers at least two check runs. Returns the current value of the series named `value`.
 fn current_value(agent: Ipv4Addr, path: &str) -> Value {
     let history = poll_until(2 * AGENT_TIMEOUT, &format!("two runs at {agent}{path}"), || {
         Some(call(agent, "GET", path, &Value::Null).1).filter(|history| history["AgesSeconds"][1].is_number())
@@ -34,7 +34,7 @@ fn current_value(agent: Ipv4Addr, path: &str) -> Value {
 }
 
 #[test]
-fn an_authorized_token_can_read_a_servers_check_measurements_through_any_agent() {
+fn an_authorized_token_can_read_the_check_measurements_of_a_server_through_any_agent() {
     let (folder, device) =
         (tempfile::tempdir().unwrap(), start_fixed_http_server("200 OK", r#"{"s1": 1, "s2": 2, "c1": 3}"#));
     let addresses = NODES.map(|_| unique_address());

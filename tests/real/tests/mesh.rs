@@ -338,16 +338,17 @@ fn a_site_reaches_a_service_of_its_hub_only_while_a_site_policy_grants_it() {
 }
 
 #[test]
-fn a_proxy_whose_token_is_deleted_closes_and_rejects_connections() {
+fn a_proxy_closes_and_rejects_inbound_connections_after_its_token_is_deleted() {
     assert_token_deletion_stops_traffic(0);
 }
 
 #[test]
-fn a_proxy_whose_token_is_deleted_stops_calling_its_upstreams() {
+fn a_proxy_stops_calling_its_upstreams_after_its_token_is_deleted() {
     assert_token_deletion_stops_traffic(1);
 }
 
-/// Deletes the token of one of the two [`db_and_web_definitions`], and expects all traffic between them to stop.
+/// Registers the two services of [`db_and_web_definitions`], and then deletes the token that registered the service at
+/// index `place`. Asserts that all traffic between the services stops.
 fn assert_token_deletion_stops_traffic(place: usize) {
     let config = r#"-hcl=connect { sidecars = true } acl { enabled = true tokens { master = "root" } }"#;
     let mut agent = Agent::start(Binary::Lictor, &["-dev", "-node=n1", config]);

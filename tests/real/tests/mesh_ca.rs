@@ -36,7 +36,7 @@ fn a_generated_root_is_renewed_when_nearly_or_already_expired() {
 }
 
 #[test]
-fn a_user_supplied_root_causes_a_warning_near_expiry_and_errors_after_expiry() {
+fn a_user_supplied_root_causes_a_warning_near_expiry_and_request_failures_after_expiry() {
     let mut server = Server::start("");
     let root = server.create_root(&["ecparam", "-genkey", "-name", "prime256v1", "-noout"], "/CN=own");
     assert_eq!(server.set_ca_config(&root).status, 200);

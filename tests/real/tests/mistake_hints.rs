@@ -1,4 +1,4 @@
-//! Mistakes in policies, checks, imports and plugin blocks are named, with their real cause.
+//! Errors and warnings name the real cause of mistakes in policies, checks, imports and plugin blocks.
 
 use std::process::Command;
 
@@ -7,7 +7,8 @@ use real::pool::poll_until;
 
 use crate::authorization::api::start_default_deny_server;
 
-const DENYING_ACLS: &str = r#"acl { enabled = true default_policy = "deny" tokens { initial_management = "root" } }"#;
+const DEFAULT_DENY_ACL_CONFIG: &str =
+    r#"acl { enabled = true default_policy = "deny" tokens { initial_management = "root" } }"#;
 
 /// Runs a command with the management token. Returns whether it succeeded, and its output and errors.
 fn run(agent: Option<&Agent>, arguments: &[&str]) -> (bool, String) {
@@ -18,7 +19,7 @@ fn run(agent: Option<&Agent>, arguments: &[&str]) -> (bool, String) {
 }
 
 fn start_agent(config: &str) -> Agent {
-    let agent = Agent::start(Binary::Lictor, &["-dev", "-hcl", DENYING_ACLS, "-hcl", config]);
+    let agent = Agent::start(Binary::Lictor, &["-dev", "-hcl", DEFAULT_DENY_ACL_CONFIG, "-hcl", config]);
     poll_until(AGENT_TIMEOUT, "the management token", || run(Some(&agent), &["acl", "token", "list"]).0.then_some(()));
     agent
 }
@@ -58,7 +59,7 @@ fn kv_import_names_the_bad_entry() {
 }
 
 #[test]
-fn doctor_names_a_missing_plugin_file_although_acls_hide_the_published_plugins() {
+fn doctor_reports_a_missing_plugin_file_even_if_acls_hide_the_published_plugins() {
     let directory = tempfile::tempdir().unwrap();
     let agent = start_agent(&format!(r#"plugin_dir = "{}" plugin "redis" {{}}"#, directory.path().display()));
     poll_until(AGENT_TIMEOUT, "the missing file in the report", || {
@@ -69,7 +70,7 @@ fn doctor_names_a_missing_plugin_file_although_acls_hide_the_published_plugins()
 const MISSPELLED_RULES: &str = r#"servce "web" { policy = "read" } key "a" { policy = "read" }"#;
 
 #[test]
-fn the_server_logs_one_warning_for_each_write_of_a_policy_with_an_unknown_resource() {
+fn an_unknown_resource_is_logged_once_each_time_a_policy_is_written() {
     let (mut agent, root) = start_default_deny_server(Binary::Lictor, &[]);
     root.create_token_with_policy("web", MISSPELLED_RULES).call("GET kv/a");
     root.set_rules("web", r#"service "web" { policy = "read" }"#);
@@ -80,7 +81,7 @@ fn the_server_logs_one_warning_for_each_write_of_a_policy_with_an_unknown_resour
 }
 
 #[test]
-fn validation_warns_about_an_unknown_resource_in_a_fleet_policy_and_a_hub_policy() {
+fn validation_warns_about_unknown_resources_in_fleet_and_hub_policies() {
     let directory = tempfile::tempdir().unwrap();
     let fleet = format!("assignment \"all\" {{\n policy \"web\" {{ rules = {MISSPELLED_RULES:?} }}\n}}");
     write_config_file(directory.path(), "fleet.hcl", &fleet);

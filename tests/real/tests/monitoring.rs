@@ -24,8 +24,8 @@ fn read(path: &str) -> String {
     fs::read_to_string(project_file(path)).expect("a file of the project")
 }
 
-/// Starts a Prometheus server with the shipped rules. Prometheus selects the metrics format only through its `Accept`
-/// header.
+/// Starts a Prometheus server with the shipped rules. The scrape config sets no `format` parameter, so only
+/// Prometheus's `Accept` header selects the metrics format.
 fn start_prometheus(agents: &[Agent]) -> Server {
     let targets: Vec<String> = agents.iter().map(|agent| format!("{}:8500", agent.address)).collect();
     Server::start(|directory, address| {
@@ -90,7 +90,7 @@ fn prometheus_answers_the_queries_of_the_dashboard() {
     }
     wait_for("consul_client_rpc_exceeded == 0");
 
-    // These panels need features that this cluster does not use.
+    // These panels may stay empty, because they need features that this cluster does not use.
     let optional = ["Time until the first certificate expires", "Sites", "Age of the last backup", "Failing templates"];
     let dashboard: Value = serde_json::from_str(&read(DASHBOARD)).unwrap();
     for panel in dashboard["panels"].as_array().unwrap() {
@@ -105,7 +105,7 @@ fn prometheus_answers_the_queries_of_the_dashboard() {
 }
 
 #[test]
-fn the_accept_header_selects_the_metrics_format_unless_a_parameter_is_given() {
+fn the_accept_header_selects_the_metrics_format_unless_the_url_specifies_a_format() {
     let mut agent = Agent::start(Binary::Lictor, &["-dev"]);
     agent.wait_for_leadership();
     for (accept, parameter, expected) in [

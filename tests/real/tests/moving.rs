@@ -179,16 +179,17 @@ fn a_follower_rejoins_as_a_voter_at_a_new_address() {
 
 #[test]
 fn a_server_that_lost_its_disk_rejoins_as_a_voter() {
-    assert_rejoins_after(Cluster::lose_disk);
+    assert_rejoins_after_data_loss(Cluster::lose_disk);
 }
 
-/// The server keeps its identity, which is stored elsewhere in the data directory, but forgets its Raft votes.
+/// The server forgets its Raft votes. It keeps its identity, which is stored in the data directory but outside the Raft
+/// log.
 #[test]
 fn a_server_that_lost_only_its_raft_log_rejoins_as_a_voter() {
-    assert_rejoins_after(Cluster::lose_log);
+    assert_rejoins_after_data_loss(Cluster::lose_log);
 }
 
-fn assert_rejoins_after(misfortune: fn(&Cluster, &str)) {
+fn assert_rejoins_after_data_loss(misfortune: fn(&Cluster, &str)) {
     let mut cluster = Cluster::start();
     put(cluster.address("one"), "kept");
     let unlucky = cluster.follower();

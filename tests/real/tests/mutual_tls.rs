@@ -110,7 +110,7 @@ fn wait_until_healthy(address: Ipv4Addr) {
     });
 }
 
-/// Reloads all agents, which rereads their certificates and the client's changed TLS settings.
+/// Reloads all agents. Each agent rereads its certificates, and the client agent also rereads its changed TLS settings.
 fn reload(agents: &[Option<Agent>]) {
     for agent in agents.iter().flatten() {
         let (succeeded, said) = agent.run_cli(&["reload"]);

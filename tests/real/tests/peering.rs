@@ -18,19 +18,19 @@ fn start_single_server_cluster(node: &str) -> Agent {
     agent
 }
 
-fn write(agent: &Agent, method: &str, path: &str, body: &Value) {
+fn send_ok(agent: &Agent, method: &str, path: &str, body: &Value) {
     let response = request(agent.address, method, path, body.to_string().as_bytes());
     assert_eq!(response.status, 200, "{path}: {}", response.text());
 }
 
 fn register(agent: &Agent, name: &str, address: &str) {
-    write(agent, "PUT", "/v1/agent/service/register", &json!({"Name": name, "Address": address, "Port": 80}));
+    send_ok(agent, "PUT", "/v1/agent/service/register", &json!({"Name": name, "Address": address, "Port": 80}));
 }
 
 fn export(agent: &Agent, services: &[&str], peer: &str) {
     let export = |name: &&str| json!({"Name": name, "Consumers": [{"Peer": peer}]});
     let services: Vec<Value> = services.iter().map(export).collect();
-    write(agent, "PUT", "/v1/config", &json!({"Kind": "exported-services", "Services": services}));
+    send_ok(agent, "PUT", "/v1/config", &json!({"Kind": "exported-services", "Services": services}));
 }
 
 /// Runs a command that must succeed, and returns its output.
@@ -133,12 +133,12 @@ fn a_service_reaches_an_upstream_exported_by_a_peer() {
     let sidecar =
         |proxy: Value| json!({"SidecarService": {"Proxy": proxy, "Check": {"TTL": "1h", "Status": "passing"}}});
     let db = json!({"Name": "db", "Address": at_west, "Port": 9000, "Connect": sidecar(json!({"LocalServiceAddress": at_west}))});
-    write(&west, "PUT", "/v1/agent/service/register", &db);
+    send_ok(&west, "PUT", "/v1/agent/service/register", &db);
     let upstream =
         json!({"DestinationName": "db", "DestinationPeer": "west", "LocalBindAddress": at_east, "LocalBindPort": PORT});
     let web =
         json!({"Name": "web", "Address": at_east, "Port": 9001, "Connect": sidecar(json!({"Upstreams": [upstream]}))});
-    write(&east, "PUT", "/v1/agent/service/register", &web);
+    send_ok(&east, "PUT", "/v1/agent/service/register", &web);
 
     let connect = || {
         let mut stream = TcpStream::connect_timeout(&SocketAddr::from((east.address, PORT)), AGENT_TIMEOUT).ok()?;
@@ -159,7 +159,7 @@ fn a_service_reaches_an_upstream_exported_by_a_peer() {
     let mut open = poll_until(AGENT_TIMEOUT, "another connection", connect);
 
     let source = json!([{"Name": "web", "Peer": "east", "Action": "deny"}]);
-    write(&west, "PUT", "/v1/config", &json!({"Kind": "service-intentions", "Name": "db", "Sources": source}));
+    send_ok(&west, "PUT", "/v1/config", &json!({"Kind": "service-intentions", "Name": "db", "Sources": source}));
     let ended = open.read(&mut [0; 1]);
     assert!(matches!(ended, Ok(0) | Err(_)), "{ended:?}");
     assert!(connect().is_none(), "nobody new comes in either");
@@ -198,7 +198,7 @@ fn the_services_of_a_peer_are_never_confused_with_local_services() {
     assert!(decision.contains("false") && decision.contains("was deleted"), "{decision}");
 
     let exact = "/v1/connect/intentions/exact?source=web&destination=db";
-    write(&agent, "PUT", exact, &json!({"Action": "deny"}));
-    write(&agent, "PUT", exact, &json!({"Action": "allow", "SourcePeer": "east"}));
+    send_ok(&agent, "PUT", exact, &json!({"Action": "deny"}));
+    send_ok(&agent, "PUT", exact, &json!({"Action": "allow", "SourcePeer": "east"}));
     assert_eq!(get(agent.address, exact)["Action"], "deny");
 }

@@ -12,7 +12,7 @@ use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use real::agent::{Agent, Binary};
 use real::guests::{guest_component, sha256_of_file, write_file};
 use real::plugins::lictor_command;
-use real::servers::{Server, mock_server};
+use real::servers::{Server, start_mock_server};
 use real::tools::{expect_success, installed_command};
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -109,7 +109,7 @@ fn start_recording_http_server(
 ) -> (SocketAddr, Arc<Mutex<Vec<String>>>) {
     let heads = Arc::new(Mutex::new(Vec::new()));
     let received = Arc::clone(&heads);
-    let address = mock_server(move |mut stream| {
+    let address = start_mock_server(move |mut stream| {
         let lines = BufReader::new(&stream).lines().map_while(Result::ok).take_while(|line| !line.is_empty());
         let head = lines.collect::<Vec<_>>().join("\n");
         let (status, body) = respond(&head);
@@ -228,7 +228,7 @@ fn signed_token(work: &Workspace) -> (String, PathBuf) {
 }
 
 #[test]
-fn a_bearer_token_is_requested_from_the_token_service_that_the_registry_names() {
+fn a_bearer_token_is_requested_from_the_token_service_named_by_the_registry() {
     let work = Workspace::new();
     let (token, certificate) = signed_token(&work);
     let login = format!("authorization: Basic {}", STANDARD.encode(format!("ci:{PASSWORD}")));
@@ -276,12 +276,13 @@ fn credentials_are_not_forwarded_to_blob_storage() {
 }
 
 #[test]
-fn a_token_is_requested_for_the_scope_that_the_registry_names() {
+fn a_token_request_uses_the_scope_from_the_registry_challenge() {
     let work = Workspace::new();
     let (service, requests) = start_recording_http_server(|_| (200, br#"{"token": "t"}"#.to_vec()));
-    // A proxy with the path prefix `mirror` passes on the challenge of its upstream registry.
+    // Mimic a proxy that serves repositories under the path prefix `mirror`. Such a proxy forwards the upstream
+    // registry's challenge unchanged, so the scope in the challenge lacks the prefix.
     let challenge = format!(r#"Bearer realm="http://{service}/token",scope="repository:acme/pulled:pull other""#);
-    let registry = mock_server(move |mut stream| {
+    let registry = start_mock_server(move |mut stream| {
         BufReader::new(&stream).lines().map_while(Result::ok).take_while(|line| !line.is_empty()).for_each(drop);
         let _ = write!(stream, "HTTP/1.1 401 -\r\nwww-authenticate: {challenge}\r\ncontent-length: 0\r\n\r\n");
     });
@@ -294,7 +295,7 @@ fn a_token_is_requested_for_the_scope_that_the_registry_names() {
 }
 
 #[test]
-fn oras_copies_a_release_with_its_plugin_and_pulls_the_plugin_file() {
+fn the_oras_cli_can_copy_a_release_between_registries_and_pull_the_plugin_file() {
     let (work, other) = (Workspace::new(), Workspace::new());
     let (registry, mirror) = (work.start_registry(|_, _| {}), other.start_registry(|_, _| {}));
     work.run_plugin_command(&["keygen"], &[]).unwrap();

@@ -110,7 +110,7 @@ fn a_plugin_push_reaches_all_remaining_servers_even_if_the_leader_dies_midway() 
 }
 
 #[test]
-fn plugins_survive_a_restart_and_an_interrupted_push_resumes() {
+fn a_restarted_server_keeps_its_plugins_and_lets_an_interrupted_push_resume() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let address = unique_address();
     let start = || Agent::start_member(folder.path(), "one", address, &[], &["-server", "-bootstrap"]);

@@ -1,4 +1,4 @@
-//! The tools of a plugin's author: `plugin test`, `-watch`, reports of invalid metrics, and compressed components.
+//! Tools for plugin authors: `plugin test`, `-watch`, reports of invalid metrics, and compressed components.
 
 use std::fs;
 use std::io::{BufRead, BufReader, ErrorKind};
@@ -34,7 +34,7 @@ fn assert_contains_in_order(output: &str, parts: &[&str]) {
 }
 
 #[test]
-fn a_failed_test_says_how_the_result_differs_and_the_other_tests_still_run() {
+fn plugin_test_explains_each_failure_and_still_runs_the_remaining_tests() {
     let tests = r#"
         test "wrong" {
           config = { url = "https://ups.example/a", pointer = "/charge", critical_below = 20 }
@@ -69,7 +69,7 @@ fn a_failed_test_says_how_the_result_differs_and_the_other_tests_still_run() {
 }
 
 #[test]
-fn a_test_declares_tcp_and_udp_responses_files_and_repeated_runs() {
+fn the_plugin_test_command_supports_network_mocks_file_mocks_and_repeated_runs() {
     let folder = tempfile::tempdir().unwrap();
     let plugin = write_file(folder.path(), "devices.wasm", &guest_component("devices"));
     write_file(folder.path(), "temp", b"21500");
@@ -99,7 +99,7 @@ fn a_test_declares_tcp_and_udp_responses_files_and_repeated_runs() {
 }
 
 #[test]
-fn a_crash_or_an_undeclared_connection_fails_a_test_that_expects_a_critical_check() {
+fn expecting_critical_status_does_not_hide_a_plugin_crash_or_an_undeclared_connection() {
     let folder = tempfile::tempdir().unwrap();
     let plugin = write_file(folder.path(), "hostile.wasm", &guest_component("hostile"));
     let server = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -140,7 +140,7 @@ impl Watcher {
         Watcher(child, lines)
     }
 
-    fn wait_for(&self, part: &str) {
+    fn wait_for_line(&self, part: &str) {
         while !self.1.recv_timeout(AGENT_TIMEOUT * 4).expect(part).contains(part) {}
     }
 }
@@ -152,22 +152,22 @@ impl Drop for Watcher {
 }
 
 #[test]
-fn watch_runs_a_plugin_again_after_each_change_and_survives_a_broken_build() {
+fn a_watched_plugin_is_rerun_after_each_change_even_after_a_broken_build() {
     let folder = tempfile::tempdir().unwrap();
     let plugin = write_file(folder.path(), "plugin.wasm", &guest_component("devices"));
     let config = write_file(folder.path(), "config.json", br#"{"use": "state", "with": "a"}"#);
     let config_flag = format!("-config=@{config}");
     let watcher =
         Watcher::start(lictor_command(&["plugin", "run", "-watch", "-cpu=2s", "-allow-state", &config_flag, &plugin]));
-    watcher.wait_for("previous=");
+    watcher.wait_for_line("previous=");
 
-    // Editors replace a file by renaming another one.
+    // Replace the file by renaming a draft over it, as editors do.
     fs::rename(write_file(folder.path(), "draft", br#"{"use": "count"}"#), &config).unwrap();
-    watcher.wait_for("run 1");
+    watcher.wait_for_line("run 1");
     fs::write(&plugin, "half a build").unwrap();
-    watcher.wait_for("not a WebAssembly component");
+    watcher.wait_for_line("not a WebAssembly component");
     fs::write(&plugin, guest_component("devices")).unwrap();
-    watcher.wait_for("run 1");
+    watcher.wait_for_line("run 1");
 }
 
 #[test]
@@ -182,7 +182,7 @@ fn an_invalid_metric_is_reported_in_the_output_of_its_check() {
 }
 
 #[test]
-fn a_component_above_the_push_limit_is_pushed_and_runs_after_gzip() {
+fn an_oversized_component_can_be_pushed_and_run_if_it_is_gzipped() {
     let folder = tempfile::tempdir().unwrap();
     // A custom section with an empty name, and a size of 16 MiB in LEB128.
     let large = [guest_component("trivial"), vec![0, 0x80, 0x80, 0x80, 0x08], vec![0; 16 << 20]].concat();

@@ -16,18 +16,18 @@ struct Key {
 impl Key {
     fn new(folder: &Path, name: &str) -> Key {
         let file = folder.join(name).display().to_string();
-        let said = lictor(&["plugin", "keygen", &format!("-out={file}")]);
+        let said = run_lictor_ok(&["plugin", "keygen", &format!("-out={file}")]);
         let public = said.lines().next().expect("the first line is the public key").to_owned();
         Key { file, public }
     }
 
     fn sign(&self, file: &str) {
-        lictor(&["plugin", "sign", &format!("-key={}", self.file), file]);
+        run_lictor_ok(&["plugin", "sign", &format!("-key={}", self.file), file]);
     }
 }
 
 /// Runs a `lictor` command that must succeed, and returns its output.
-fn lictor(words: &[&str]) -> String {
+fn run_lictor_ok(words: &[&str]) -> String {
     let ran = std::process::Command::new(Binary::Lictor.path()).args(words).output();
     let ran = ran.expect("the binary can be started");
     assert!(ran.status.success(), "{words:?}: {}", String::from_utf8_lossy(&ran.stderr));
@@ -62,7 +62,7 @@ fn start_server_and_client(folder: &Path, by_server: &[&Key], by_client: &[&Key]
 }
 
 #[test]
-fn a_push_without_a_trusted_signature_is_rejected_and_the_active_version_stays() {
+fn a_push_without_a_trusted_signature_is_rejected_and_the_old_version_stays_active() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (ours, other) = (Key::new(folder.path(), "ours.key"), Key::new(folder.path(), "other.key"));
     let (server, mut client) = start_server_and_client(folder.path(), &[&ours], &[&ours]);
@@ -99,7 +99,7 @@ fn a_push_without_a_trusted_signature_is_rejected_and_the_active_version_stays()
 }
 
 #[test]
-fn a_client_rejects_plugins_that_only_its_servers_trust() {
+fn a_client_rejects_a_plugin_if_only_the_servers_trust_the_signing_key() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (ours, other) = (Key::new(folder.path(), "ours.key"), Key::new(folder.path(), "other.key"));
     let (server, mut client) = start_server_and_client(folder.path(), &[&ours, &other], &[&ours]);
@@ -132,11 +132,12 @@ fn a_client_rejects_plugins_that_only_its_servers_trust() {
 fn precompile_hostile_guest(folder: &Path, target: &str) -> String {
     let component = write_file(folder, "hostile.wasm", &guest_component("hostile"));
     let out = folder.join(format!("{target}.cwasm")).display().to_string();
-    lictor(&["plugin", "compile", &format!("-target={target}"), &format!("-out={out}"), &component]);
+    run_lictor_ok(&["plugin", "compile", &format!("-target={target}"), &format!("-out={out}"), &component]);
     out
 }
 
-/// Starts a development agent with these plugin files. Each plugin checks a service of the same name.
+/// Starts a development agent with these plugin files. For each plugin, the agent has a service with the plugin's name
+/// and a check that uses the plugin.
 fn start_agent_with_plugin_files(folder: &Path, files: &[(&str, String)]) -> Agent {
     let block = |(name, file): &(&str, String)| {
         format!(

@@ -140,7 +140,7 @@ fn a_check_shows_the_load_error_if_its_plugin_fails_to_load() {
 }
 
 #[test]
-fn reload_updates_grants_and_loads_new_plugins() {
+fn a_config_reload_applies_changed_plugin_permissions_and_loads_new_plugins() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (mut agent, file) =
         agent_with_file(folder.path(), &guest_component("hostile"), "do = \"variable\" with = \"PATH\"");
@@ -161,7 +161,7 @@ fn reload_updates_grants_and_loads_new_plugins() {
 }
 
 #[test]
-fn a_client_runs_the_published_version_and_rolls_back_when_the_plugins_kv_key_changes() {
+fn a_client_rolls_back_a_published_plugin_when_the_kv_key_is_set_to_an_older_digest() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let addresses = [unique_address(), unique_address(), unique_address()];
     let names = ["s1", "s2", "s3"];

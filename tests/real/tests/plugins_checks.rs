@@ -12,7 +12,7 @@ fn network_grant(address: SocketAddr) -> String {
 }
 
 /// Returns a config with the server's address and the fields of `more`.
-fn config_for(address: SocketAddr, more: Value) -> Value {
+fn config_with_address(address: SocketAddr, more: Value) -> Value {
     let mut config = json!({"address": address.to_string()});
     let fields = more.as_object().expect("an object").clone();
     config.as_object_mut().expect("an object").extend(fields);
@@ -33,14 +33,14 @@ fn assert_all_checks_critical(address: SocketAddr, part: &'static str) {
     let allow = network_grant(address);
     let plugins: Vec<_> =
         connecting.iter().zip(&files).map(|((name, _), file)| (*name, file.as_path(), allow.as_str())).collect();
-    let cases = connecting.map(|(name, more)| (name, (config_for(address, more), "critical", part)));
+    let cases = connecting.map(|(name, more)| (name, (config_with_address(address, more), "critical", part)));
     PluginAgent::start(&plugins).assert_check_results(&cases);
 }
 
 #[test]
-fn the_redis_check_pings_and_evaluates_an_info_field() {
+fn the_redis_check_sends_a_ping_and_evaluates_an_info_field() {
     let server = servers::start_redis("secret");
-    let ask = |more| config_for(server.address, more);
+    let ask = |more| config_with_address(server.address, more);
     let cases = [
         (ask(json!({"password": "secret"})), "passing", "PONG"),
         (ask(json!({"password": "secret", "field": "connected_clients", "warning_above": 0})), "warning", "above 0"),
@@ -53,9 +53,9 @@ fn the_redis_check_pings_and_evaluates_an_info_field() {
 }
 
 #[test]
-fn the_mqtt_check_round_trips_a_message() {
+fn the_mqtt_check_verifies_that_a_test_message_is_delivered() {
     let broker = servers::start_mosquitto();
-    let ask = |more| config_for(broker.address, more);
+    let ask = |more| config_with_address(broker.address, more);
     let cases = [
         (
             ask(json!({"username": "edge", "password": "secret", "topic": "a/b"})),
@@ -75,7 +75,7 @@ fn the_mqtt_check_round_trips_a_message() {
 #[test]
 fn the_modbus_check_decodes_several_register_types() {
     let device = servers::start_modbus_device(vec![258, 0xfffe, 0x4148, 0]);
-    let ask = |more| config_for(device, more);
+    let ask = |more| config_with_address(device, more);
     let cases = [
         (ask(json!({"register": 0})), "passing", "is 258"),
         (ask(json!({"register": 1, "type": "i16", "critical_below": 0})), "critical", "is -2, below 0"),
@@ -91,7 +91,7 @@ fn the_tls_expiry_check_works_with_tls_1_2_and_1_3() {
     let servers = [(90, "-tls1_3", "passing"), (20, "-tls1_2", "warning"), (3, "-tls1_3", "critical")]
         .map(|(days, version, status)| (servers::start_tls_server(days, &[version]), status));
     let cases = servers.each_ref().map(|(server, status)| {
-        (config_for(server.address, json!({"server_name": "localhost"})), *status, "more days")
+        (config_with_address(server.address, json!({"server_name": "localhost"})), *status, "more days")
     });
     assert_plugin_results("tls-expiry", "network = [\"127.0.0.0/8:*\"]", &cases);
 }
@@ -116,5 +116,5 @@ fn a_check_turns_critical_if_its_server_is_unreachable() {
 
 #[test]
 fn a_check_turns_critical_if_its_server_sends_endless_garbage() {
-    assert_all_checks_critical(servers::random_bytes_server(), "");
+    assert_all_checks_critical(servers::start_random_bytes_server(), "");
 }

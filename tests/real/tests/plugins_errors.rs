@@ -1,15 +1,15 @@
-//! The words in which the bundled plugins report failed connections.
+//! The error messages that the bundled plugins report for failed connections.
 
 use std::io::Read;
 use std::net::{SocketAddr, UdpSocket};
 
 use real::plugins::{PluginAgent, built_component_path};
-use real::servers::{free_address, mock_server};
+use real::servers::{free_address, start_mock_server};
 use serde_json::json;
 
 /// Starts a server that closes each connection after one read of at most `length` bytes. Unread bytes cause a reset.
 fn start_closing_server(length: usize) -> SocketAddr {
-    mock_server(move |mut stream| drop(stream.read(&mut vec![0; length])))
+    start_mock_server(move |mut stream| drop(stream.read(&mut vec![0; length])))
 }
 
 #[test]
@@ -34,9 +34,10 @@ fn failed_connections_are_described_without_error_numbers() {
 }
 
 #[test]
-fn a_udp_error_of_a_script_names_the_operation_once() {
+fn a_udp_error_in_a_script_mentions_the_failed_operation_only_once() {
     let silent = UdpSocket::bind("127.0.0.1:0").expect("a free port");
-    // A connected socket reserves its port, and the kernel refuses the datagrams of other senders.
+    // Simulate a closed port with a connected socket. The socket reserves the port, and the kernel refuses datagrams
+    // from all senders except the socket's peer.
     let closed = UdpSocket::bind("127.0.0.1:0").expect("a free port");
     let [silent_address, closed_address] = [&silent, &closed].map(|socket| socket.local_addr().expect("an address"));
     closed.connect(silent_address).expect("a peer");

@@ -86,7 +86,7 @@ fn the_host_check_applies_thresholds_to_disk_usage_and_memory_and_load() {
     agent.wait_for("disk", "passing", "is 0.0% used");
     disk.fill();
     agent.wait_for("disk", "critical", "is 100.0% used, above 95%");
-    disk.free_space();
+    disk.remove_filler_file();
     (0..17).for_each(|number| fs::write(disk.path().join(number.to_string()), "").unwrap());
     agent.wait_for("disk", "warning", "uses 90.0% of its inodes, above 85%");
 }

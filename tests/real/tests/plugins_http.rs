@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpStream};
 
 use real::plugins::{PluginAgent, assert_plugin_results, built_component_path};
-use real::servers::mock_server;
+use real::servers::start_mock_server;
 use serde_json::{Value, json};
 
 fn read_head(stream: &TcpStream) -> Vec<String> {
@@ -13,13 +13,13 @@ fn read_head(stream: &TcpStream) -> Vec<String> {
 
 /// Starts a server that answers every request with these bytes, and closes the connection.
 fn start_device(response: &'static [u8]) -> SocketAddr {
-    mock_server(move |mut stream| {
+    start_mock_server(move |mut stream| {
         read_head(&stream);
         let _ = stream.write_all(response);
     })
 }
 
-fn read_battery(device: SocketAddr) -> Value {
+fn battery_check_config(device: SocketAddr) -> Value {
     json!({"url": format!("http://{device}/"), "pointer": "/battery"})
 }
 
@@ -29,7 +29,7 @@ fn url_grant(devices: impl IntoIterator<Item = SocketAddr>) -> String {
 
 #[test]
 fn header_names_are_sent_in_title_case() {
-    let device = mock_server(|mut stream| {
+    let device = start_mock_server(|mut stream| {
         let head = read_head(&stream).join("\n");
         let is_known = head.contains("\nHost: ") && head.contains("\nX-Api-Key: k");
         let _ = write!(stream, "HTTP/1.0 {}\r\n\r\n{head}", if is_known { "200 OK" } else { "401 Unauthorized" });
@@ -39,7 +39,7 @@ fn header_names_are_sent_in_title_case() {
 }
 
 #[test]
-fn malformed_responses_that_curl_accepts_are_read() {
+fn the_http_client_tolerates_the_malformed_responses_that_curl_accepts() {
     let responses: [&[u8]; 8] = [
         b"HTTP/1.1 200 OK\r\nContent-Length : 15\r\n\r\n{\"battery\": 87}padding",
         b"HTTP/1.1 200 OK\r\nServer: UPS\r\n\tversion 2\r\n\r\n{\"battery\": 87}",
@@ -51,7 +51,7 @@ fn malformed_responses_that_curl_accepts_are_read() {
         b"HTTP/1.1 200 OK\r\n\r\n{\"battery\": 87, \"unit\": \"\xb0C\"}",
     ];
     let devices = responses.map(start_device);
-    let cases = devices.map(|device| (read_battery(device), "passing", "is 87"));
+    let cases = devices.map(|device| (battery_check_config(device), "passing", "is 87"));
     assert_plugin_results("http-json", &url_grant(devices), &cases);
 }
 
@@ -65,13 +65,13 @@ fn a_truncated_or_invalid_response_is_explained() {
         (b"SSH-2.0-dropbear\r\n", invalid),
     ];
     let devices = responses.map(|(response, part)| (start_device(response), part));
-    let cases = devices.map(|(device, part)| (read_battery(device), "critical", part));
+    let cases = devices.map(|(device, part)| (battery_check_config(device), "critical", part));
     assert_plugin_results("http-json", &url_grant(devices.map(|(device, _)| device)), &cases);
 }
 
 #[test]
 fn a_body_that_stalls_is_reported_as_a_timeout() {
-    let device = mock_server(|mut stream| {
+    let device = start_mock_server(|mut stream| {
         read_head(&stream);
         let _ = stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 99\r\n\r\n{");
         // Wait until the client closes the connection.
@@ -82,10 +82,10 @@ fn a_body_that_stalls_is_reported_as_a_timeout() {
 }
 
 #[test]
-fn a_pinned_check_of_an_http_url_reports_only_that_it_needs_tls() {
+fn a_check_with_tls_pins_and_an_http_url_reports_only_that_tls_is_missing() {
     let [granted, ungranted] = [(); 2].map(|()| start_device(b"HTTP/1.0 200 OK\r\n\r\n"));
     let agent = PluginAgent::start(&[("http", &built_component_path("http-json"), &url_grant([granted]))]);
-    let pinned = |device| json!({"Config": read_battery(device), "TLSPins": ["ab".repeat(32)]});
+    let pinned = |device| json!({"Config": battery_check_config(device), "TLSPins": ["ab".repeat(32)]});
     agent.assert_definition_results("http", &[granted, ungranted].map(|it| (pinned(it), "critical", "without TLS")));
     for name in ["http-0", "http-1"] {
         let (_, output) = agent.wait_for_check_result(name);

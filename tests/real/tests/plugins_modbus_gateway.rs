@@ -30,7 +30,7 @@ fn assert_keeps_passing(gateway: &Device, agent: &CheckAgent, id: &str, unit: u8
 }
 
 #[test]
-fn one_check_reads_registers_bits_coils_and_discrete_inputs() {
+fn a_single_check_can_read_register_values_bits_coils_and_discrete_inputs() {
     let (address, _gateway, agent) = start();
     agent.wait_for("service:pump", "passing", "pressure is 12.5\noverheated is 0\nrunning is 1");
     assert_eq!(agent.gauge("service:pump", "value", &[("name", "pressure")]), Some(12.5));
@@ -50,7 +50,7 @@ fn one_check_reads_registers_bits_coils_and_discrete_inputs() {
 }
 
 #[test]
-fn checks_take_turns_on_a_gateway_with_one_connection() {
+fn several_checks_can_share_a_modbus_gateway_that_allows_only_one_connection() {
     let (address, gateway, agent) = start();
     for unit in 2..=8 {
         let config = json!({"address": address.to_string(), "unit": unit, "register": 1, "wait_seconds": 30});
@@ -64,7 +64,7 @@ fn checks_take_turns_on_a_gateway_with_one_connection() {
 }
 
 #[test]
-fn dead_devices_behind_a_gateway_do_not_starve_the_check_of_a_healthy_one() {
+fn dead_devices_behind_a_gateway_do_not_starve_the_check_of_a_healthy_device() {
     let (address, gateway, agent) = start();
     let config = |unit: u8, timeout: u8, wait: u8| {
         let address = address.to_string();
@@ -75,7 +75,7 @@ fn dead_devices_behind_a_gateway_do_not_starve_the_check_of_a_healthy_one() {
     for unit in dead_units {
         agent.wait_for(&format!("dead-{unit}"), "critical", &format!("at {address} did not respond within 1 s"));
     }
-    // The dead devices together need more time than this check waits.
+    // The timeouts of the dead devices add up to more than the `wait_seconds` of this check.
     agent.register("healthy", &config(2, 10, 4));
     assert_keeps_passing(&gateway, &agent, "healthy", 2, 3);
 }

@@ -9,7 +9,8 @@ use real::servers::nginx_path_directives;
 use real::tools::installed_command;
 use serde_json::{Value, json};
 
-/// Starts an agent with its own catalog entry, a service `web` with two instances, and a key.
+/// Starts an agent whose catalog contains the agent itself and two instances of the service `web`. Also writes the KV
+/// key `color`.
 fn start_agent_with_catalog() -> PluginAgent {
     let mut agent = PluginAgent::start(&[]);
     agent.agent.wait_for_leadership();

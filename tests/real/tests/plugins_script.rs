@@ -1,4 +1,5 @@
-//! Runs the `script` plugin on agents: the functions of scripts, their limits, and their way through a fleet directory.
+//! Runs the `script` plugin on agents. Covers the functions that scripts can call, the limits on scripts, and their
+//! delivery through a fleet directory.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -11,7 +12,7 @@ use real::agent::{AGENT_TIMEOUT, Agent};
 use real::http::get;
 use real::plugins::{Case, PluginAgent, assert_plugin_results, built_component_path, lictor_command};
 use real::pool::poll_until;
-use real::servers::{self, mock_server};
+use real::servers::{self, start_mock_server};
 use serde_json::json;
 
 const LOOPBACK_GRANT: &str = r#"network = ["127.0.0.0/8:*"]"#;
@@ -20,8 +21,8 @@ fn case(source: &str, status: &'static str, part: &'static str) -> Case {
     (json!({"source": source}), status, part)
 }
 
-/// A case whose script finds a server in `config.address`.
-fn case_with(address: SocketAddr, source: &str, status: &'static str, part: &'static str) -> Case {
+/// Returns a test case that passes the server's address to the script as `config.address`.
+fn case_with_address(address: SocketAddr, source: &str, status: &'static str, part: &'static str) -> Case {
     (json!({"source": source, "address": address}), status, part)
 }
 
@@ -31,7 +32,7 @@ fn start_agent(allow: &str) -> PluginAgent {
 
 /// Starts an HTTP server that responds with the request's head and body.
 fn start_http_echo_server() -> SocketAddr {
-    mock_server(|stream| {
+    start_mock_server(|stream| {
         let head: Vec<_> = BufReader::with_capacity(1, &stream)
             .lines()
             .map_while(|line| line.ok().filter(|line| !line.is_empty()))
@@ -64,23 +65,29 @@ fn a_script_sends_http_requests_to_granted_urls_only() {
         passing(['POST', 'X-Key: 7', 'application/json', '{\"a\":1}'].map(part => response.text().includes(part)))";
     let measure = format!("measure('charge', {get}).json().charge, {{warning_below: 50}})");
     let cases = [
-        case_with(ups, &measure, "warning", "charge is 42, below 50"),
-        case_with(ups, "\nhttp.get(`http://${config.address}/other`)", "critical", "line 2: could not request"),
-        case_with(ups, &format!("passing(JSON.parse({get}).text()).charge)"), "passing", "42"),
-        case_with(broken, &measure, "critical", "answered 503"),
-        case_with(broken, &format!("passing({get}, {{any_status: true}}).status)"), "passing", "503"),
-        case_with(broken, &format!("{get}, {{any_status: true}}).json()"), "critical", "line 1: could not parse"),
-        case_with(echo, post, "passing", "[true,true,true,true]"),
+        case_with_address(ups, &measure, "warning", "charge is 42, below 50"),
+        case_with_address(ups, "\nhttp.get(`http://${config.address}/other`)", "critical", "line 2: could not request"),
+        case_with_address(ups, &format!("passing(JSON.parse({get}).text()).charge)"), "passing", "42"),
+        case_with_address(broken, &measure, "critical", "answered 503"),
+        case_with_address(broken, &format!("passing({get}, {{any_status: true}}).status)"), "passing", "503"),
+        case_with_address(
+            broken,
+            &format!("{get}, {{any_status: true}}).json()"),
+            "critical",
+            "line 1: could not parse",
+        ),
+        case_with_address(echo, post, "passing", "[true,true,true,true]"),
     ];
     let urls = [ups, broken, echo].map(|address| format!("http://{address}/status"));
     assert_plugin_results("script", &format!("urls = {urls:?}"), &cases);
 }
 
 #[test]
-fn a_scripts_errors_omit_the_password_and_the_query_of_a_url() {
+fn url_passwords_and_query_strings_are_omitted_from_script_errors() {
     let broken = servers::start_fixed_http_server("503 Busy", "");
     let agent = start_agent(&format!("urls = [\"http://{broken}/status\"]"));
-    // The script builds the secret, because the agent itself redacts the URLs that appear in a config.
+    // The script builds the secret at runtime, because the agent's own redaction would hide a URL that appeared
+    // literally in the config.
     let cases = [
         ("http.get(`http://${host}/status?key=${secret}`)", "/status answered 503"),
         ("http.get(`http://${host}/other?key=${secret}`)", "/other: access to the URL is not granted"),
@@ -111,9 +118,9 @@ fn a_script_exchanges_text_and_bytes_over_tcp_and_udp() {
         passing(socket.receive(), new DataView(socket.receiveBytes().buffer).getUint16(0))";
     let wait = "tcp.connect(config.address, {timeout_seconds: 0.5}).readLine()";
     let cases = [
-        case_with(redis.address, log_in, "passing", "+OK 43 PONG"),
-        case_with(echo, ask, "passing", "hi 258"),
-        case_with(silent.local_addr().unwrap(), wait, "critical", "line 1: could not read from"),
+        case_with_address(redis.address, log_in, "passing", "+OK 43 PONG"),
+        case_with_address(echo, ask, "passing", "hi 258"),
+        case_with_address(silent.local_addr().unwrap(), wait, "critical", "line 1: could not read from"),
     ];
     assert_plugin_results("script", LOOPBACK_GRANT, &cases);
 }
@@ -134,7 +141,7 @@ fn a_script_starts_tls_with_the_settings_of_its_check() {
 }
 
 #[test]
-fn a_script_file_reads_files_keeps_state_and_reports_metrics() {
+fn a_file_based_script_can_read_files_save_state_and_report_metrics() {
     let directory = tempfile::tempdir().unwrap();
     let script = "const runs = (state.load()?.runs ?? 0) + 1;
         state.save({runs});
@@ -156,9 +163,9 @@ fn a_script_file_reads_files_keeps_state_and_reports_metrics() {
 fn a_script_has_no_access_without_a_grant() {
     let server = servers::start_fixed_http_server("200 OK", "");
     let cases = [
-        case_with(server, "http.get('http://' + config.address)", "critical", "allow.urls"),
-        case_with(server, "tcp.connect(config.address)", "critical", "allow.network"),
-        case_with(server, "udp.connect(config.address)", "critical", "allow.network"),
+        case_with_address(server, "http.get('http://' + config.address)", "critical", "allow.urls"),
+        case_with_address(server, "tcp.connect(config.address)", "critical", "allow.network"),
+        case_with_address(server, "udp.connect(config.address)", "critical", "allow.network"),
         case("files.list('/')", "critical", "allow.directories"),
         case("env('PATH')", "critical", "allow.environment"),
         case("state.load()", "critical", "allow.state"),
@@ -167,9 +174,10 @@ fn a_script_has_no_access_without_a_grant() {
 }
 
 #[test]
-fn a_script_that_loops_recurses_or_allocates_without_end_fails_only_its_own_check() {
+fn a_script_fails_only_its_own_check_when_it_exceeds_the_cpu_stack_or_memory_limit() {
     let directory = tempfile::tempdir().unwrap();
-    // A short CPU limit ends the loops. The allocations need a long one to reach the memory limit first.
+    // The infinite loops use a short CPU limit, which ends them. The allocating scripts need a long CPU limit, so that
+    // they reach the memory limit first.
     let plugins = [("short", "200ms"), ("long", "5s")].map(|(name, cpu)| {
         let path = built_component_path("script");
         format!(r#"-hcl=plugin {name:?} {{ path = {path:?} limits {{ cpu = {cpu:?} memory = "4MiB" }} }}"#)
@@ -212,7 +220,7 @@ fn run_fleet_command(words: &[&str], plugins: &Path, directory: &Path) -> (bool,
 }
 
 #[test]
-fn fleet_validate_names_the_line_of_each_syntax_error_or_warns_that_it_lacks_the_plugin() {
+fn the_fleet_validate_command_locates_syntax_errors_or_warns_if_the_script_plugin_is_missing() {
     let (directory, plugin) = (tempfile::tempdir().unwrap(), built_component_path("script"));
     let fleet = r#"assignment "all" {
         plugin "script" {}
@@ -232,7 +240,7 @@ fn fleet_validate_names_the_line_of_each_syntax_error_or_warns_that_it_lacks_the
 }
 
 #[test]
-fn a_script_file_of_a_fleet_directory_runs_at_a_site_with_the_sites_own_values() {
+fn a_script_from_a_fleet_directory_runs_at_a_site_with_site_specific_values() {
     let (disk, directory) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let plugin = built_component_path("script");
     let plugins = plugin.parent().unwrap();

@@ -26,8 +26,8 @@ const SECRETS: [(&str, &str); 4] = [
     ("WRONG", "wrong-secret"),
 ];
 
-/// The protocol combinations to test, as (authentication protocol in the plugin, in snmpd, privacy protocol in the
-/// plugin, in snmpd).
+/// The protocol combinations to test. Each tuple has the authentication protocol and then the privacy protocol. Each
+/// protocol appears twice: first with its name in the plugin, then with its name in snmpd.
 const PROTOCOLS: [(&str, &str, &str, &str); 8] = [
     ("md5", "MD5", "des", "DES"),
     ("sha", "SHA", "aes", "AES"),
@@ -54,7 +54,8 @@ fn start_snmpd(address: SocketAddr) -> Device {
     Device::snmpd(address, &configuration)
 }
 
-/// Runs one of the README's examples against this address, and grants all test addresses and variables.
+/// Runs the README example at `index` against `address`. The plugin is granted all addresses and environment variables
+/// that the tests use.
 fn start(index: usize, address: SocketAddr) -> CheckAgent {
     let address = address.to_string();
     let replacements = [
@@ -128,7 +129,8 @@ fn the_snmp_check_evaluates_values_and_rates_over_v1_and_v2c() {
         (with(json!({"username": "monitor"})), "critical", "require version = \"3\""),
     ]);
 
-    // The two remaining checks each send about one request per second.
+    // The request rate at snmpd stays below 3 per second. Only `service:switch` and this new check are still running,
+    // and each sends about one request per second.
     agent.register("rate", &read(json!({"oid": IN_PACKETS_OID, "name": "in", "rate": true, "warning_below": 3})));
     agent.wait_for("rate", "warning", "per second, below 3");
     assert!(agent.gauge("rate", "rate", &[("name", "in")]).is_some_and(|rate| rate > 0.0));
@@ -177,7 +179,7 @@ fn the_snmp_check_supports_v3_authentication_and_encryption() {
     agent.wait_for("service:switch", "passing", "uptime is ");
 }
 
-/// Starts snmpd with a table of ports, each an index, a name and a temperature. Column 1 holds the names.
+/// Starts snmpd with a table of ports. Each port has an index, a name and a temperature. Column 1 holds the names.
 fn start_snmpd_with_ports(address: SocketAddr, ports: impl IntoIterator<Item = (u32, String, i32)>) -> Device {
     let rows = ports.into_iter().map(|(index, name, temperature)| {
         format!(
@@ -189,7 +191,7 @@ fn start_snmpd_with_ports(address: SocketAddr, ports: impl IntoIterator<Item = (
 }
 
 #[test]
-fn the_snmp_check_walks_a_table_and_follows_a_row_by_its_name() {
+fn the_snmp_check_walks_a_table_and_finds_a_named_row_after_renumbering() {
     let address = free_address();
     let device = start_snmpd_with_ports(address, (1..=70).map(|index| (index, format!("port{index}"), index as i32)));
     let agent = start(2, address);
@@ -221,7 +223,7 @@ fn the_snmp_check_walks_a_table_and_follows_a_row_by_its_name() {
 }
 
 #[test]
-fn a_cleared_32_bit_counter_does_not_read_as_a_high_rate() {
+fn a_reset_of_a_32_bit_counter_is_not_reported_as_a_high_rate() {
     let (address, directory) = (free_address(), tempfile::tempdir().unwrap());
     let (script, reads) = (directory.path().join("counter"), directory.path().join("reads"));
     // The counter grows by 1,000 with each read, and is cleared at every third read.
@@ -249,7 +251,7 @@ fn a_cleared_32_bit_counter_does_not_read_as_a_high_rate() {
 }
 
 #[test]
-fn portable_code_derives_snmpv3_keys_and_walks_a_table_within_the_default_limits() {
+fn the_portable_build_derives_snmpv3_keys_and_walks_a_table_within_the_default_limits() {
     let (address, directory) = (free_address(), tempfile::tempdir().unwrap());
     let _device = start_snmpd(address);
     let portable = directory.path().join("snmp.cwasm");

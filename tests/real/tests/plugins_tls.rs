@@ -9,7 +9,7 @@ use real::agent::{AGENT_TIMEOUT, Agent, Binary, write_config_file};
 use real::http::get;
 use real::plugins::{PluginAgent, assert_plugin_results, built_component_path, lictor_command};
 use real::pool::poll_until;
-use real::servers::{Server, mock_server, start_fixed_http_server};
+use real::servers::{Server, start_fixed_http_server, start_mock_server};
 use real::tls_files::TlsFiles;
 use real::tools::installed_command;
 use serde_json::{Value, json};
@@ -24,7 +24,7 @@ fn tls_files_grant(files: &TlsFiles) -> String {
 }
 
 /// Returns the fields of a check that trusts the CA, and optionally presents the client certificate.
-fn trusting_ca(files: &TlsFiles, presents_certificate: bool) -> Value {
+fn ca_trust_check_fields(files: &TlsFiles, presents_certificate: bool) -> Value {
     let mut fields = json!({"TLSCAFile": files.path("ca.pem"), "TLSServerName": "server.test"});
     if presents_certificate {
         (fields["TLSCertFile"], fields["TLSKeyFile"]) =
@@ -38,7 +38,7 @@ fn with_config(mut fields: Value, config: Value) -> Value {
     fields
 }
 
-fn read_battery(server: &Server, fields: Value) -> Value {
+fn battery_check_fields(server: &Server, fields: Value) -> Value {
     with_config(
         fields,
         json!({"url": format!("https://{}/", server.address), "pointer": "/battery", "critical_below": 20}),
@@ -51,7 +51,7 @@ fn read_head(stream: &mut impl BufRead) -> Vec<String> {
 }
 
 #[test]
-fn a_plugin_reads_a_self_signed_device_only_if_the_check_trusts_its_certificate() {
+fn a_plugin_accepts_a_self_signed_certificate_only_if_the_check_trusts_it() {
     let files = TlsFiles::generate();
     let servers = [("device", "ssl_protocols TLSv1.2;"), ("ca", "ssl_protocols TLSv1.3;")]
         .map(|(name, directives)| (name, files.start_nginx(name, directives)));
@@ -66,7 +66,7 @@ fn a_plugin_reads_a_self_signed_device_only_if_the_check_trusts_its_certificate(
             (json!({"TLSPins": [files.fingerprint("server")]}), "critical", "is not pinned"),
             (json!({"TLSCAPem": pem}), "passing", "is 87"),
         ];
-        cases.map(|(fields, status, part)| (read_battery(server, fields), status, part))
+        cases.map(|(fields, status, part)| (battery_check_fields(server, fields), status, part))
     });
     agent.assert_definition_results("http-json", &cases.collect::<Vec<_>>());
     agent.wait_for("http-json-0", "critical", &files.fingerprint("device").replace(':', "").to_lowercase());
@@ -87,16 +87,20 @@ fn the_redis_check_presents_a_client_certificate_only_from_granted_files() {
     let ping = |fields, address: SocketAddr| with_config(fields, json!({"address": address, "tls": true}));
     let ungranted = start_fixed_http_server("200 OK", "");
     let cases = [
-        (ping(trusting_ca(&files, true), redis.address), "passing", "PONG"),
-        (ping(trusting_ca(&files, false), redis.address), "critical", "client certificate"),
+        (ping(ca_trust_check_fields(&files, true), redis.address), "passing", "PONG"),
+        (ping(ca_trust_check_fields(&files, false), redis.address), "critical", "client certificate"),
         (ping(json!({"TLSCAFile": files.path("ca.pem")}), redis.address), "critical", "is not valid for 127."),
         (ping(json!({}), redis.address), "critical", "unknown authority"),
-        (with_config(trusting_ca(&files, true), json!({"address": redis.address})), "critical", "without TLS"),
+        (
+            with_config(ca_trust_check_fields(&files, true), json!({"address": redis.address})),
+            "critical",
+            "without TLS",
+        ),
         (ping(json!({}), ungranted), "critical", "to allow.network"),
     ];
     agent.assert_definition_results("redis", &cases);
 
-    let mut check = ping(trusting_ca(&files, true), redis.address);
+    let mut check = ping(ca_trust_check_fields(&files, true), redis.address);
     (check["Name"], check["Plugin"], check["Interval"]) = ("other".into(), "redis".into(), "1s".into());
     check["TLSKeyFile"] = files.path("server.key").into();
     let answer = agent.request("PUT", "/v1/agent/check/register", &check);
@@ -104,7 +108,7 @@ fn the_redis_check_presents_a_client_certificate_only_from_granted_files() {
 }
 
 #[test]
-fn the_mqtt_check_and_notifier_use_the_tls_files_of_their_definitions() {
+fn the_mqtt_check_and_the_mqtt_notifier_use_the_configured_tls_files() {
     let files = TlsFiles::generate();
     let [ca, certificate, key] = ["ca.pem", "server.pem", "server.key"].map(|file| files.path(file));
     let broker = Server::start(|folder, address| {
@@ -140,9 +144,10 @@ fn the_mqtt_check_and_notifier_use_the_tls_files_of_their_definitions() {
     assert!(is_delivered, "{output}");
 }
 
-/// Starts a proxy that connects the user `me` with the password `secret` to `server`, whatever the requested host.
+/// Starts a proxy that requires the user `me` and the password `secret`. The proxy connects each client to `server`,
+/// regardless of the requested host.
 fn start_proxy(server: SocketAddr) -> SocketAddr {
-    mock_server(move |mut client| {
+    start_mock_server(move |mut client| {
         let head = read_head(&mut BufReader::new(&client));
         if !head.iter().any(|line| line == "proxy-authorization: basic bwu6c2vjcmv0") {
             return client.write_all(b"HTTP/1.1 407 Proxy Authentication Required\r\n\r\n").expect("a response");
@@ -157,7 +162,7 @@ fn start_proxy(server: SocketAddr) -> SocketAddr {
 }
 
 #[test]
-fn plugin_run_reaches_a_server_through_the_proxy_without_showing_its_password() {
+fn the_plugin_run_command_uses_a_proxy_without_printing_the_proxy_password() {
     let files = TlsFiles::generate();
     let server = files.start_nginx("server", "");
     let proxy = start_proxy(server.address);
@@ -177,9 +182,10 @@ fn plugin_run_reaches_a_server_through_the_proxy_without_showing_its_password() 
     }
 }
 
-/// Starts a device that needs `Content-Length`, and returns a number in quotes. Some of its paths redirect.
+/// Starts a mock device that requires `Content-Length` in POST requests, and echoes the request body as a JSON string.
+/// Some of its paths redirect.
 fn start_redirecting_device(elsewhere: SocketAddr) -> SocketAddr {
-    mock_server(move |mut stream| {
+    start_mock_server(move |mut stream| {
         let mut request = BufReader::new(&stream);
         let head = read_head(&mut request);
         let length = head.iter().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
@@ -197,7 +203,7 @@ fn start_redirecting_device(elsewhere: SocketAddr) -> SocketAddr {
 }
 
 #[test]
-fn http_json_posts_with_a_length_and_follows_redirects_within_its_grant() {
+fn the_http_json_check_sends_content_length_and_follows_redirects_only_to_allowed_urls() {
     let device = start_redirecting_device(start_fixed_http_server("200 OK", "{}"));
     let url = |path: &str| format!("http://{device}{path}");
     let post =

@@ -6,12 +6,12 @@ use std::path::Path;
 use std::{fs, thread};
 
 use real::plugins::{Case, assert_plugin_results};
-use real::servers::{Server, mock_server, start_tls_server};
+use real::servers::{Server, start_mock_server, start_tls_server};
 use real::tools::{expect_success, installed_command};
 use serde_json::json;
 
-const GRANT: &str = "network = [\"127.0.0.0/8:*\"]";
-const NEW_KEY: &str = "-newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes";
+const LOOPBACK_GRANT: &str = "network = [\"127.0.0.0/8:*\"]";
+const NEW_EC_KEY_OPTIONS: &str = "-newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes";
 
 fn openssl(directory: &Path, arguments: &str) {
     let mut command = installed_command("openssl");
@@ -19,7 +19,7 @@ fn openssl(directory: &Path, arguments: &str) {
 }
 
 /// Starts a server in `directory`.
-fn serve(directory: &Path, arguments: &str) -> Server {
+fn start_openssl_server(directory: &Path, arguments: &str) -> Server {
     Server::start(|_, address| {
         let mut command = installed_command("openssl");
         command.args(["s_server", "-quiet", "-accept", &address.to_string()]).args(arguments.split(' '));
@@ -47,15 +47,18 @@ fn relay(client: &TcpStream, server: SocketAddr) {
 }
 
 #[test]
-fn the_certificate_of_a_server_with_old_tls_settings_is_read() {
+fn the_expiry_check_supports_servers_with_legacy_tls_settings() {
     let directory = tempfile::tempdir().unwrap();
     openssl(directory.path(), "req -x509 -newkey rsa:1024 -nodes -subj /CN=ups -days 20 -keyout key.pem -out ups.pem");
     let [tls_1_0, tls_1_2] = ["-tls1", "-tls1_2"].map(|version| {
-        serve(directory.path(), &format!("-key key.pem -cert ups.pem {version} -cipher AES128-SHA:@SECLEVEL=0"))
+        start_openssl_server(
+            directory.path(),
+            &format!("-key key.pem -cert ups.pem {version} -cipher AES128-SHA:@SECLEVEL=0"),
+        )
     });
     let tls_1_0_address = tls_1_0.address;
     // This device disconnects if the hello names a version above TLS 1.0.
-    let intolerant = mock_server(move |client| {
+    let intolerant = start_mock_server(move |client| {
         let mut hello = [0; 11];
         if client.peek(&mut hello).is_ok() && hello[9..] == [3, 1] {
             relay(&client, tls_1_0_address);
@@ -66,14 +69,14 @@ fn the_certificate_of_a_server_with_old_tls_settings_is_read() {
         case(tls_1_2.address, "warning", "read with TLS 1.2"),
         case(intolerant, "warning", "read with TLS 1.0"),
     ];
-    assert_plugin_results("tls-expiry", GRANT, &cases);
+    assert_plugin_results("tls-expiry", LOOPBACK_GRANT, &cases);
 }
 
 #[test]
 fn a_certificate_is_read_after_starttls() {
     let server = start_tls_server(90, &[]);
     let tls_address = server.address;
-    let smtp = mock_server(move |mut client| {
+    let smtp = start_mock_server(move |mut client| {
         let mut commands = BufReader::new(client.try_clone().unwrap()).lines().map_while(Result::ok);
         let _ = client.write_all(b"220-mail\r\n220 ready\r\n");
         if commands.next().is_some_and(|command| command.starts_with("EHLO "))
@@ -88,16 +91,22 @@ fn a_certificate_is_read_after_starttls() {
         (json!({"address": smtp, "starttls": "smtp"}), "passing", "\"localhost\" is valid for 90.0 more days"),
         (json!({"address": smtp, "starttls": "pop3"}), "critical", "replied \"220 ready\" instead of \"+OK\""),
     ];
-    assert_plugin_results("tls-expiry", GRANT, &cases);
+    assert_plugin_results("tls-expiry", LOOPBACK_GRANT, &cases);
 }
 
 #[test]
-fn only_the_certificates_that_a_client_needs_count() {
+fn the_expiry_check_ignores_chain_certificates_that_a_client_does_not_need() {
     let directory = tempfile::tempdir().unwrap();
     let directory = directory.path();
-    openssl(directory, &format!("req -x509 {NEW_KEY} -subj /CN=old-root -keyout old-root.key -out old-root.pem"));
+    openssl(
+        directory,
+        &format!("req -x509 {NEW_EC_KEY_OPTIONS} -subj /CN=old-root -keyout old-root.key -out old-root.pem"),
+    );
     for name in ["root", "ca", "leaf"] {
-        openssl(directory, &format!("req -new {NEW_KEY} -subj /CN={name} -keyout {name}.key -out {name}.csr"));
+        openssl(
+            directory,
+            &format!("req -new {NEW_EC_KEY_OPTIONS} -subj /CN={name} -keyout {name}.key -out {name}.csr"),
+        );
     }
     for (file, subject, issuer, days) in [
         ("root", "root", "old-root", 0),
@@ -111,7 +120,7 @@ fn only_the_certificates_that_a_client_needs_count() {
     let [renewed, cross_signed] = [["old-ca", "ca"], ["ca", "root"]].map(|files| {
         let chain = files.map(|file| fs::read(directory.join(format!("{file}.pem"))).unwrap()).concat();
         fs::write(directory.join(files.concat()), chain).unwrap();
-        serve(directory, &format!("-key leaf.key -cert leaf.pem -cert_chain {}", files.concat()))
+        start_openssl_server(directory, &format!("-key leaf.key -cert leaf.pem -cert_chain {}", files.concat()))
     });
     let ca_expires = "the CA certificate \"ca\" is valid for 20.0 more days";
     let cases = [
@@ -119,15 +128,15 @@ fn only_the_certificates_that_a_client_needs_count() {
         case(cross_signed.address, "critical", "the CA certificate \"root\""),
         (json!({"address": cross_signed.address, "root_names": ["root"]}), "warning", ca_expires),
     ];
-    assert_plugin_results("tls-expiry", GRANT, &cases);
+    assert_plugin_results("tls-expiry", LOOPBACK_GRANT, &cases);
 }
 
 #[test]
-fn a_handshake_that_fails_after_the_certificate_is_a_warning_unless_a_client_certificate_is_missing() {
+fn a_handshake_failure_after_the_certificate_is_a_warning_unless_a_client_certificate_is_required() {
     let (mutual, plain) = (start_tls_server(90, &["-tls1_2", "-Verify", "1"]), start_tls_server(90, &["-tls1_2"]));
     let plain_address = plain.address;
     // This server answers the hello, and disconnects instead of finishing the handshake.
-    let broken = mock_server(move |mut client| {
+    let broken = start_mock_server(move |mut client| {
         let mut server = TcpStream::connect(plain_address).unwrap();
         let (mut hello, mut reply) = ([0; 4096], Vec::new());
         let length = client.read(&mut hello).unwrap();
@@ -141,5 +150,5 @@ fn a_handshake_that_fails_after_the_certificate_is_a_warning_unless_a_client_cer
         case(mutual.address, "passing", "the server requires a client certificate"),
         case(broken, "warning", "90.0 more days; but the handshake then failed: the server closed the connection"),
     ];
-    assert_plugin_results("tls-expiry", GRANT, &cases);
+    assert_plugin_results("tls-expiry", LOOPBACK_GRANT, &cases);
 }

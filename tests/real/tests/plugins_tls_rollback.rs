@@ -1,4 +1,5 @@
-//! Saved checks with TLS settings across a rollback to 0.7, which reads and writes only the files directly in `checks/`.
+//! Tests saved checks with TLS settings across a rollback to version 0.7. That version reads and writes only the files
+//! that are directly in `checks/`.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -13,22 +14,22 @@ use real::servers::start_fixed_http_server;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-/// A stopped client agent with a saved service. The service has a plain check, and a pinned check of an `http` URL,
-/// which passes only if the pin is lost.
-struct SavedAgent {
+/// A stopped client agent with a saved service that has two checks. The first is a plain check. The second combines a
+/// TLS pin with an `http` URL, so it can pass only if the pin has been lost.
+struct AgentWithSavedChecks {
     directory: TempDir,
     address: Ipv4Addr,
     config: String,
 }
 
-impl SavedAgent {
-    fn new() -> SavedAgent {
+impl AgentWithSavedChecks {
+    fn new() -> AgentWithSavedChecks {
         let (directory, plugin) = (tempfile::tempdir().expect("a directory"), built_component_path("http-json"));
         let url = format!("http://{}/", start_fixed_http_server("200 OK", ""));
         let text =
             format!(r#"plugin "http" {{ path = {plugin:?} allow {{ urls = [{url:?}] }} limits {{ cpu = "2s" }} }}"#);
         let config = write_config_file(directory.path(), "agent.hcl", &text);
-        let saved = SavedAgent { directory, address: unique_address(), config };
+        let saved = AgentWithSavedChecks { directory, address: unique_address(), config };
         let plain = json!({"CheckID": "plain", "Plugin": "http", "Config": {"url": url}, "Interval": "1s"});
         let mut pinned = plain.clone();
         (pinned["CheckID"], pinned["TLSPins"]) = ("pinned".into(), json!(["ab".repeat(32)]));
@@ -48,8 +49,8 @@ impl SavedAgent {
         agent
     }
 
-    /// Returns the file of a check, and the part of its record that 0.7 understands.
-    fn read_as_0_7(&self, id: &str) -> (PathBuf, Value) {
+    /// Returns the file of a check, and the part of the check's record that version 0.7 understands.
+    fn read_check_as_v0_7(&self, id: &str) -> (PathBuf, Value) {
         let files = fs::read_dir(self.directory.path().join("a/checks")).expect("a directory").flatten();
         let mut records = files.filter_map(|file| {
             let mut stored: Value = serde_json::from_slice(&fs::read(file.path()).ok()?).ok()?;
@@ -64,18 +65,18 @@ impl SavedAgent {
     }
 }
 
-fn write_as_0_7(file: PathBuf, record: &Value) {
+fn write_check_as_v0_7(file: PathBuf, record: &Value) {
     fs::write(file, json!({"version": 1, "record": record}).to_string()).expect("a file");
 }
 
 #[test]
-fn version_0_7_finds_a_critical_placeholder_for_a_pinned_check_and_an_upgrade_restores_the_check() {
-    let saved = SavedAgent::new();
-    let (file, record) = saved.read_as_0_7("pinned");
+fn a_check_with_tls_pins_is_a_critical_placeholder_in_version_0_7_and_is_restored_by_an_upgrade() {
+    let saved = AgentWithSavedChecks::new();
+    let (file, record) = saved.read_check_as_v0_7("pinned");
     assert_eq!([&record["kind"], &record["service_id"]], ["Fixed", "ups"]);
     assert!(record["initial_status"].is_null() && record["deregister_critical_service_after_ms"] == 0, "{record}");
-    assert_eq!(saved.read_as_0_7("plain").1["kind"]["Plugin"]["plugin"], "http");
-    write_as_0_7(file, &record);
+    assert_eq!(saved.read_check_as_v0_7("plain").1["kind"]["Plugin"]["plugin"], "http");
+    write_check_as_v0_7(file, &record);
 
     let agent = saved.start();
 
@@ -87,13 +88,13 @@ fn version_0_7_finds_a_critical_placeholder_for_a_pinned_check_and_an_upgrade_re
 }
 
 #[test]
-fn an_upgrade_does_not_restore_a_pinned_check_that_0_7_removed_or_replaced() {
+fn a_check_with_tls_pins_is_not_restored_if_it_was_removed_or_replaced_while_downgraded() {
     for is_replaced in [false, true] {
-        let saved = SavedAgent::new();
-        let (file, mut record) = saved.read_as_0_7("pinned");
+        let saved = AgentWithSavedChecks::new();
+        let (file, mut record) = saved.read_check_as_v0_7("pinned");
         record["kind"] = json!({"Ttl": {"ttl_ms": 60_000}});
         if is_replaced {
-            write_as_0_7(file, &record)
+            write_check_as_v0_7(file, &record)
         } else {
             fs::remove_file(file).expect("a file")
         }
@@ -106,8 +107,8 @@ fn an_upgrade_does_not_restore_a_pinned_check_that_0_7_removed_or_replaced() {
 }
 
 #[test]
-fn a_pinned_check_whose_definition_is_lost_stays_critical() {
-    let saved = SavedAgent::new();
+fn a_check_with_tls_pins_stays_critical_if_its_saved_definition_is_lost() {
+    let saved = AgentWithSavedChecks::new();
     fs::remove_dir_all(saved.tls_directory()).expect("a directory");
 
     let agent = saved.start();

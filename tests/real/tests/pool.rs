@@ -27,7 +27,7 @@ fn start_three_agents(more: &[&str]) -> [Agent; 3] {
     let mut two = start("two", &[&[seed.as_str()], more].concat());
     two.wait_for_line("Join cluster completed. Synced with initial agents: cluster=LAN num_agents=1");
     let mut three = start("three", more);
-    let joined = lictor(three.address, &["join", &two.address.to_string()]);
+    let joined = run_lictor(three.address, &["join", &two.address.to_string()]);
     assert_eq!(stdout_text(&joined), "Successfully joined cluster by contacting 1 nodes.\n");
     one.wait_for_line("EventMemberJoin: three");
     two.wait_for_line("EventMemberJoin: three");
@@ -35,7 +35,7 @@ fn start_three_agents(more: &[&str]) -> [Agent; 3] {
     [one, two, three]
 }
 
-fn lictor(address: Ipv4Addr, words: &[&str]) -> Output {
+fn run_lictor(address: Ipv4Addr, words: &[&str]) -> Output {
     let mut command = Command::new(Binary::Lictor.path());
     command.args(words).env("CONSUL_HTTP_ADDR", format!("{address}:8500"));
     command.output().expect("the binary can be started")
@@ -47,7 +47,7 @@ fn stdout_text(output: &Output) -> String {
 
 /// Returns the name and status of every member, as printed by `members`.
 fn members(address: Ipv4Addr) -> Vec<String> {
-    let printed = stdout_text(&lictor(address, &["members"]));
+    let printed = stdout_text(&run_lictor(address, &["members"]));
     let columns = |line: &str| {
         let words: Vec<&str> = line.split_whitespace().collect();
         format!("{} {}", words[0], words[2])
@@ -65,7 +65,7 @@ fn refused_packet_count(address: Ipv4Addr, reason: &str) -> u64 {
 }
 
 #[test]
-fn a_killed_agent_is_marked_failed_and_a_leaving_agent_is_marked_left() {
+fn an_agent_has_status_failed_after_a_kill_and_status_left_after_a_graceful_leave() {
     let [mut one, two, three] = start_three_agents(&[]);
     assert_eq!(members(one.address), ["one alive", "three alive", "two alive"]);
 
@@ -73,12 +73,12 @@ fn a_killed_agent_is_marked_failed_and_a_leaving_agent_is_marked_left() {
     one.wait_for_line("EventMemberFailed: three");
     assert_eq!(members(one.address), ["one alive", "three failed", "two alive"]);
 
-    assert_eq!(stdout_text(&lictor(two.address, &["leave"])), "Graceful leave complete\n");
+    assert_eq!(stdout_text(&run_lictor(two.address, &["leave"])), "Graceful leave complete\n");
     assert_eq!(two.wait().0, 0, "leaving is a success");
     one.wait_for_line("EventMemberLeave: two");
     assert_eq!(members(one.address), ["one alive", "three failed", "two left"]);
 
-    assert!(lictor(one.address, &["force-leave", "-prune", "three"]).status.success());
+    assert!(run_lictor(one.address, &["force-leave", "-prune", "three"]).status.success());
     one.wait_for_line("EventMemberReap: three");
     assert_eq!(members(one.address), ["one alive", "two left"]);
 }
@@ -86,14 +86,14 @@ fn a_killed_agent_is_marked_failed_and_a_leaving_agent_is_marked_left() {
 #[test]
 fn an_event_reaches_every_agent() {
     let agents = start_three_agents(&[]);
-    let fired = lictor(agents[1].address, &["event", "-name=deploy", "1.2.3"]);
+    let fired = run_lictor(agents[1].address, &["event", "-name=deploy", "1.2.3"]);
     assert!(stdout_text(&fired).starts_with("Event ID: "), "{fired:?}");
     for agent in &agents {
-        // An empty event list has index 1.
+        // An empty event list has index 1, so this query blocks until the event arrives.
         let heard = get(agent.address, "/v1/event/list?name=deploy&index=1&wait=30s");
         assert_eq!((&heard[0]["Name"], &heard[0]["Payload"]), (&"deploy".into(), &"MS4yLjM=".into()));
     }
-    let elsewhere = lictor(agents[0].address, &["event", "-name=other", "-node=^thr"]);
+    let elsewhere = run_lictor(agents[0].address, &["event", "-name=other", "-node=^thr"]);
     assert!(elsewhere.status.success());
     let heard = get(agents[2].address, "/v1/event/list?name=other&index=1&wait=30s");
     assert_eq!(heard[0]["NodeFilter"], "^thr");
@@ -104,18 +104,18 @@ fn an_event_reaches_every_agent() {
 fn gossip_key_rotation_reaches_every_agent() {
     let agents = start_three_agents(&["-encrypt", KEY]);
     for (action, key) in [("-install", OTHER_KEY), ("-use", OTHER_KEY), ("-remove", KEY)] {
-        let changed = lictor(agents[0].address, &["keyring", action, key]);
+        let changed = run_lictor(agents[0].address, &["keyring", action, key]);
         assert!(changed.status.success(), "{action}: {changed:?}");
     }
-    let listed = stdout_text(&lictor(agents[2].address, &["keyring", "-list"]));
+    let listed = stdout_text(&run_lictor(agents[2].address, &["keyring", "-list"]));
     assert_eq!(listed, format!("==> Gathering installed encryption keys...\n\ndc1 (LAN):\n  {OTHER_KEY} [3/3]\n"));
 }
 
 #[test]
-fn an_agent_with_a_different_gossip_key_is_rejected_and_counted() {
+fn an_agent_with_a_different_gossip_key_cannot_join_and_its_packets_count_as_refused() {
     let [mut one, _two, _three] = start_three_agents(&["-encrypt", KEY]);
     let stranger = start("stranger", &["-encrypt", OTHER_KEY]);
-    let joined = lictor(stranger.address, &["join", &one.address.to_string()]);
+    let joined = run_lictor(stranger.address, &["join", &one.address.to_string()]);
     assert!(!joined.status.success());
     one.wait_for_line("refused gossip packets: No installed keys");
     assert!(refused_packet_count(one.address, "key") > 0);
@@ -132,7 +132,7 @@ fn a_join_is_rejected_if_the_agent_has_a_duplicate_name_or_a_different_datacente
     ] {
         let stranger = start(node, more);
         for _ in 0..3 {
-            assert!(!lictor(stranger.address, &["join", &one.address.to_string()]).status.success());
+            assert!(!run_lictor(stranger.address, &["join", &one.address.to_string()]).status.success());
         }
         one.wait_for_line(said);
         assert_eq!(refused_packet_count(one.address, reason), 3);
@@ -157,9 +157,10 @@ fn gossip_peers_and_keys_survive_a_restart() {
     let mut two = start("two", &["-encrypt", KEY]);
     let mut one = Agent::start(Binary::Lictor, &durable);
     one.wait_for_line("agent running!");
-    assert!(lictor(one.address, &["join", &two.address.to_string()]).status.success());
+    assert!(run_lictor(one.address, &["join", &two.address.to_string()]).status.success());
     two.wait_for_line("EventMemberJoin: one");
-    // Writes of the peer list are batched for 500 ms, and shutdown waits only a limited time for those writes.
+    // Wait until the peer list is on disk. The agent batches writes of this list for 500 ms, and waits only a limited
+    // time for pending writes at shutdown.
     let kept = folder.path().join("serf/local.snapshot");
     poll_until(AGENT_TIMEOUT, "peer on disk", || fs::read_to_string(&kept).ok().filter(|peers| peers.contains("two")));
     let address = one.address;

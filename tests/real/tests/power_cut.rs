@@ -26,7 +26,7 @@ const DNS_RULES: &str = r#"service_prefix "" { policy = "read" } service "batch"
     node_prefix "" { policy = "read" }"#;
 
 /// A server, and a client agent that runs `db` and its callers. ACLs deny by default.
-struct Shop {
+struct ServerAndClient {
     directory: TempDir,
     server: Option<Agent>,
     client: Option<Agent>,
@@ -36,12 +36,13 @@ struct Shop {
     service_token: String,
 }
 
-impl Shop {
-    fn start() -> Shop {
+impl ServerAndClient {
+    fn start() -> ServerAndClient {
         let root = Api { address: unique_address(), secret: ROOT_TOKEN.to_owned() };
         let (directory, client_address) = (tempfile::tempdir().expect("a temporary directory"), unique_address());
         let (dns_token, service_token) = Default::default();
-        let mut shop = Shop { directory, server: None, client: None, root, client_address, dns_token, service_token };
+        let mut shop =
+            ServerAndClient { directory, server: None, client: None, root, client_address, dns_token, service_token };
         shop.start_server();
         shop.dns_token = shop.root.create_token_with_policy("dns", DNS_RULES).secret;
         shop.service_token = shop.root.create_token_with_policy("services", SERVICE_RULES).secret;
@@ -136,8 +137,8 @@ impl Shop {
 }
 
 #[test]
-fn proxies_and_gateways_apply_their_last_intentions_until_a_server_returns() {
-    let mut shop = Shop::start();
+fn proxies_and_gateways_enforce_saved_intentions_until_a_server_is_available_again() {
+    let mut shop = ServerAndClient::start();
     let listener = json!({"Port": GATEWAY_PORT, "Protocol": "http", "Services": [{"Name": "db", "Hosts": ["db"]}]});
     shop.write_entry(&json!({"Kind": "ingress-gateway", "Name": "edge", "Listeners": [listener]}));
     let gateway = json!({"Name": "edge", "Kind": "ingress-gateway", "Address": shop.client_address});
@@ -157,15 +158,15 @@ fn proxies_and_gateways_apply_their_last_intentions_until_a_server_returns() {
     }
 
     shop.start_server();
-    // A TTL check that has had no heartbeat is critical after a restart.
+    // Send a heartbeat, because a TTL check is critical after a restart if it has never received a heartbeat.
     eventually("heartbeat", || shop.service_api().status("PUT agent/check/pass/service:db-sidecar-proxy") == 200);
     shop.set_intentions("allow");
     shop.wait_for_status(BATCH_PORT, 200);
 }
 
 #[test]
-fn dns_answers_for_local_and_known_services_that_its_token_may_read() {
-    let mut shop = Shop::start();
+fn dns_resolves_local_and_saved_services_subject_to_acls_while_the_servers_are_down() {
+    let mut shop = ServerAndClient::start();
     let printer = json!({"Node": "printer", "Address": "192.0.2.7", "Service": {"Service": "ipp"}});
     shop.root.call_ok(&format!("PUT catalog/register {printer}"));
     let accessor =
@@ -180,8 +181,8 @@ fn dns_answers_for_local_and_known_services_that_its_token_may_read() {
 }
 
 #[test]
-fn dns_answers_for_a_service_whose_node_lost_power_first_and_for_the_target_of_its_srv_record() {
-    let mut shop = Shop::start();
+fn dns_resolves_a_saved_service_and_its_node_even_if_the_node_failed_before_the_outage() {
+    let mut shop = ServerAndClient::start();
     let failure = json!({"CheckID": "serfHealth", "Name": "Serf Health Status", "Status": "critical"});
     let printer = json!({"Node": "printer", "Address": "192.0.2.7", "Service": {"Service": "ipp"}, "Check": failure});
     shop.root.call_ok(&format!("PUT catalog/register {printer}"));
@@ -198,8 +199,8 @@ fn dns_answers_for_a_service_whose_node_lost_power_first_and_for_the_target_of_i
 }
 
 #[test]
-fn an_agent_that_the_catalog_lists_as_failed_answers_for_its_own_services() {
-    let shop = Shop::start();
+fn an_agent_resolves_its_own_services_even_if_the_catalog_lists_it_as_failed() {
+    let shop = ServerAndClient::start();
     let address = shop.client_address.to_string();
     let accessor =
         Api { secret: shop.dns_token.clone(), ..shop.root }.call_ok("GET acl/token/self")["AccessorID"].take();
@@ -207,7 +208,8 @@ fn an_agent_that_the_catalog_lists_as_failed_answers_for_its_own_services() {
     let check = json!({"CheckID": "serfHealth", "Name": "Serf Health Status", "Status": "critical"});
     let failure = json!({"Node": "till", "Address": address, "SkipNodeUpdate": true, "Check": check});
 
-    // The leader's next reconciliation corrects the failure, so it is written again until the lookups have seen it.
+    // Mark the node as failed on every attempt, because the leader's next reconciliation clears the failure. All
+    // lookups must run while the node is listed as failed.
     eventually("own service during a failure", || {
         shop.root.call_ok(&format!("PUT catalog/register {failure}"));
         let is_failed = || shop.service_api().call_ok("GET health/service/db?passing") == json!([]);
@@ -217,22 +219,22 @@ fn an_agent_that_the_catalog_lists_as_failed_answers_for_its_own_services() {
 
 #[test]
 fn deleting_a_token_removes_the_saved_intentions_of_its_proxies() {
-    let shop = Shop::start();
+    let shop = ServerAndClient::start();
     assert!(shop.has_saved("service-intentions"));
     shop.root.delete_token(&shop.service_api());
     eventually("removed intentions", || !shop.has_saved("service-intentions"));
 }
 
 #[test]
-fn the_down_policy_deny_erases_the_saved_data() {
-    let mut shop = Shop::start();
+fn saved_data_is_erased_when_the_down_policy_is_deny() {
+    let mut shop = ServerAndClient::start();
     assert!(shop.has_saved("PRIVATE KEY"));
     shop.cut_power(r#"down_policy = "deny""#);
     assert_eq!((shop.saved_files(), shop.look_up("db")), (Vec::new(), String::new()));
 }
 
 #[test]
-fn a_new_leader_at_once_corrects_a_node_failure_that_was_recorded_just_before_the_power_cut() {
+fn a_new_leader_promptly_clears_a_stale_node_failure_after_a_power_cut() {
     /// Half the interval of the leader's periodic reconciliation.
     const TIME_LIMIT: Duration = Duration::from_secs(15);
     let (directory, addresses) = (tempfile::tempdir().unwrap(), [unique_address(), unique_address()]);

@@ -77,7 +77,7 @@ fn wait_for_health(address: Ipv4Addr, what: &str, is_wanted: impl Fn(&Response) 
             return;
         }
         last = health.text();
-        // This blocking query always times out, which provides the poll interval.
+        // Wait one second before the next poll, using a blocking query that always times out.
         request(address, "GET", "/v1/kv/nothing?wait=1s&index=1000000000", b"");
     }
     panic!("no {what}: {last}");
@@ -100,7 +100,7 @@ fn a_cluster_can_be_rebuilt_from_its_only_surviving_server() {
     let addresses = [unique_address(), unique_address(), unique_address()];
     let [one, two, three] = start_three_servers(folder, addresses);
     let keys: Vec<String> = (0..20).map(|number| format!("key/{number}")).collect();
-    // Only two servers remain, so acknowledged writes are on both of their disks.
+    // Kill one server first, so that every acknowledged write is on the disks of both remaining servers.
     two.kill();
     wait_for_leader(addresses[0]);
     keys.iter().for_each(|key| put(addresses[0], key));
@@ -145,12 +145,12 @@ fn a_cluster_can_be_rebuilt_from_its_only_surviving_server() {
 }
 
 #[test]
-fn lost_servers_that_return_cannot_rejoin_the_recovered_cluster() {
+fn a_recovered_cluster_does_not_readmit_its_lost_servers() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let folder = folder.path();
     let addresses = [unique_address(), unique_address(), unique_address()];
     let [one, two, three] = start_three_servers(folder, addresses);
-    // Only two servers remain, so acknowledged writes are on both of their disks.
+    // Kill one server first, so that every acknowledged write is on the disks of both remaining servers.
     two.kill();
     wait_for_leader(addresses[0]);
     put(addresses[0], "before");

@@ -11,8 +11,9 @@ use real::Binary;
 use real::releases::{Publisher, own_platform};
 use real::tools::expect_success;
 
-/// Defines `dist DIRECTORY VERSION`, which imitates `cross/release-directory`. The x86 binary is an ARM file.
-const DIST: &str = r#"
+/// Defines the shell function `dist DIRECTORY VERSION`, which imitates `cross/release-directory`. All the fake binaries
+/// have an ARM ELF header, including the x86 binary.
+const DIST_SHELL_FUNCTION: &str = r#"
 dist() (
   mkdir -p $1/common/usr/lib/lictor/plugins && cd $1
   for platform in aarch64-unknown-linux-musl-{edge,full} x86_64-unknown-linux-musl-full; do
@@ -29,7 +30,7 @@ dist() (
 "#;
 
 #[test]
-fn a_release_has_the_plugins_of_each_flavor_and_deltas_from_its_bases() {
+fn a_release_contains_plugins_for_each_build_and_a_delta_for_each_base_release() {
     let shell = Shell::with_key();
     shell.expect("dist a 0.8.0; dist b 0.8.1; dist c 0.8.2-rc.1");
     shell.expect("lictor release create -key=release.key -binaries=b -sequence=7 previous");
@@ -70,7 +71,7 @@ fn a_release_has_the_plugins_of_each_flavor_and_deltas_from_its_bases() {
 }
 
 #[test]
-fn a_fragment_is_private_and_can_rotate_the_keys() {
+fn a_config_release_can_rotate_the_signing_keys_and_is_readable_only_by_the_owner() {
     let (shell, old, new) = (Shell::with_key(), Publisher::generate(), Publisher::generate());
     let fragment = "fleet { commands = { reload = [\"true\"] } }\n";
     let rotation =
@@ -97,7 +98,7 @@ fn a_fragment_is_private_and_can_rotate_the_keys() {
 }
 
 #[test]
-fn bad_input_writes_no_release() {
+fn release_create_writes_nothing_if_its_input_is_invalid() {
     let shell = Shell::with_key();
     shell.expect("dist good 0.8.1; dist invalid 0.8; mkdir empty; echo 'log_level = \"warn\"' >a.hcl");
     shell
@@ -123,17 +124,17 @@ fn bad_input_writes_no_release() {
         ("-config=a.hcl -sequence=0", "at least 1"),
         ("-config=a.hcl -sequence=7 -base=r7", "is not above 7"),
     ] {
-        shell.expect_failure(&format!("lictor release create -key=release.key {flags} out"), expected);
+        shell.assert_fails(&format!("lictor release create -key=release.key {flags} out"), expected);
         assert!(!shell.path("out").exists(), "{flags}");
     }
-    shell.expect_failure("lictor release create -config=a.hcl out", "-key is missing");
-    shell.expect_failure("lictor release keygen", "could not write the key to release.key");
-    shell.expect_failure("lictor release create -key=release.key -config=a.hcl r7", "r7 is not empty");
+    shell.assert_fails("lictor release create -config=a.hcl out", "-key is missing");
+    shell.assert_fails("lictor release keygen", "could not write the key to release.key");
+    shell.assert_fails("lictor release create -key=release.key -config=a.hcl r7", "r7 is not empty");
     assert_eq!(read_release(&shell.path("r7")).manifest.sequence, 7);
 }
 
 #[test]
-fn show_fails_for_an_altered_unsigned_or_incomplete_release() {
+fn the_release_show_command_fails_for_an_altered_unsigned_or_incomplete_release() {
     let (shell, publisher) = (Shell::with_key(), Publisher::generate());
     publisher.release().script("#!/bin/sh\n").platform("aarch64-edge").version("1.2.3").create(&shell.path("good"));
     let printed = shell.expect("lictor release show good");
@@ -146,7 +147,7 @@ fn show_fails_for_an_altered_unsigned_or_incomplete_release() {
         ("rm copy/files/*", "no such file"),
         ("rm copy/release.json", "no such file"),
     ] {
-        shell.expect_failure(&format!("rm -rf copy; cp -r good copy; {damage}; lictor release show copy"), expected);
+        shell.assert_fails(&format!("rm -rf copy; cp -r good copy; {damage}; lictor release show copy"), expected);
     }
 }
 
@@ -170,7 +171,7 @@ impl Shell {
     }
 
     fn run(&self, script: &str) -> Output {
-        let script = format!("lictor() {{ \"$0\" \"$@\"; }}\n{DIST}\n{script}");
+        let script = format!("lictor() {{ \"$0\" \"$@\"; }}\n{DIST_SHELL_FUNCTION}\n{script}");
         let binary = std::path::absolute(Binary::Lictor.path()).expect("the working directory exists");
         Command::new("bash").args(["-ec", &script]).arg(binary).current_dir(self.0.path()).output().expect("bash runs")
     }
@@ -180,7 +181,7 @@ impl Shell {
     }
 
     #[track_caller]
-    fn expect_failure(&self, script: &str, expected: &str) {
+    fn assert_fails(&self, script: &str, expected: &str) {
         let output = self.run(script);
         let error = String::from_utf8_lossy(&output.stderr);
         assert!(output.status.code() == Some(1) && error.contains(expected), "{script}: {}: {error}", output.status);

@@ -21,11 +21,11 @@ use serde_json::Value;
 /// The timeout for each wait. It allows for elections on a busy machine.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// How long a server waits for another server's chunk.
-const SIBLING_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a server waits for a chunk from another server.
+const SERVER_CHUNK_FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[test]
-fn a_release_file_survives_the_loss_of_a_hub_server_and_reaches_only_its_own_site() {
+fn a_release_file_survives_the_loss_of_a_hub_server_and_reaches_only_assigned_sites() {
     let disk = tempfile::tempdir().unwrap();
     let start = |node: &str, address: Ipv4Addr, seeds: &[Ipv4Addr], config: &str| {
         let file = write_config_file(disk.path(), &format!("{node}.hcl"), &format!("server = true\n{config}"));
@@ -63,7 +63,8 @@ fn a_release_file_survives_the_loss_of_a_hub_server_and_reaches_only_its_own_sit
         wait_for_json(&hub, &format!("/v1/site/{name}"), |site| site["Report"]["AppliedRevision"] == 1);
     }
 
-    // The site `other` rejects this revision, so it keeps asking for a file that the hub no longer assigns to it.
+    // The site `other` rejects this revision and stays on the previous revision. The site therefore keeps requesting a
+    // release file that the hub has stopped assigning to it.
     let only_shop = format!(
         r#"site "shop" {{ release = "releases/r1" }}
            site "other" {{ keys "c/" {{ values = {{ large = "{}" }} }} }}"#,
@@ -90,7 +91,7 @@ fn a_release_file_survives_the_loss_of_a_hub_server_and_reaches_only_its_own_sit
 }
 
 #[test]
-fn a_server_that_does_not_respond_delays_only_the_first_file_of_a_download() {
+fn an_unresponsive_server_delays_only_the_first_file_of_a_download() {
     let disk = tempfile::tempdir().unwrap();
     let arguments = ["-server", "-bootstrap", "-datacenter=hub"];
     let mut hub = Agent::start_member(disk.path(), "hub", unique_address(), &[], &arguments);
@@ -116,7 +117,7 @@ fn a_server_that_does_not_respond_delays_only_the_first_file_of_a_download() {
     assert_eq!(download(first), b"first");
     let started = Instant::now();
     assert_eq!(download(second), b"second");
-    assert!(started.elapsed() < SIBLING_TIMEOUT, "the second file has waited for the stopped server too");
+    assert!(started.elapsed() < SERVER_CHUNK_FETCH_TIMEOUT, "the second file has waited for the stopped server too");
 }
 
 /// Writes a release whose downloads are `contents`.
@@ -140,7 +141,8 @@ fn run(agent: &Agent, words: &[&str]) -> String {
     output
 }
 
-/// Reads a file as a client agent does. The error is the body of the first response that has no chunk.
+/// Reads a file chunk by chunk, as a client agent does. If a response contains no chunk, returns that response's body
+/// as the error.
 fn read_file(site: &Agent, blob: BlobRef) -> Result<Vec<u8>, String> {
     let mut content = Vec::new();
     while (content.len() as u64) < blob.size {

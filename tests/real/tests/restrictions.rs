@@ -47,7 +47,7 @@ fn an_existing_ca_stops_issuing_certificates_when_connect_is_disabled() {
 }
 
 #[test]
-fn mesh_and_peering_rules_override_the_operator_rule() {
+fn acl_rules_for_mesh_and_peering_take_precedence_over_the_operator_rule() {
     let agent = start_secured_server("");
     for (name, rules, expected) in [
         ("own", r#"mesh = "write" peering = "read""#, 200),

@@ -16,7 +16,7 @@ use real::pool::poll_until;
 use serde_json::Value;
 
 /// The timeout for each wait. It allows for 100 debug builds of the agent that compile a plugin at the same time.
-const DEADLINE: Duration = Duration::from_secs(240);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(240);
 
 struct Fleet {
     root: tempfile::TempDir,
@@ -92,7 +92,7 @@ impl Fleet {
     }
 
     fn wait_for_matching_sites(&self, count: usize, what: &str, condition: impl Fn(&Value) -> bool) {
-        poll_until(DEADLINE, what, || {
+        poll_until(WAIT_TIMEOUT, what, || {
             let sites = get(self.hub.address, "/v1/sites");
             (sites.as_array()?.iter().filter(|site| condition(site)).count() == count).then_some(())
         });

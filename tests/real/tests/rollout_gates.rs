@@ -10,7 +10,7 @@ use real::pool::poll_until;
 use rustix::process::Signal;
 use serde_json::Value;
 
-const DEADLINE: Duration = Duration::from_secs(90);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// A check on the site's server that keeps the site from converging until [`Fleet::finish_update`] is called.
 const PENDING_CHECK: &str = r#"check { nodes = { name = "shop-*" } id = "ready" name = "ready" ttl = "1h" }"#;
@@ -40,16 +40,17 @@ impl Fleet {
         fleet
     }
 
-    /// Starts the till of `shop-0`.
-    fn start_till(&self) -> Agent {
+    /// Starts the till (a client agent) of the site `shop-0`.
+    fn start_client(&self) -> Agent {
         let arguments = ["-datacenter=shop-0", "-node-meta=role:till"];
         Agent::start_member(self.root.path(), "till", unique_address(), &[self.shops[0].address], &arguments)
     }
 
-    /// Starts the till of `shop-0`, and applies a first revision that gives it a healthy service.
-    fn start_selling(&self) -> Agent {
-        let till = self.start_till();
-        self.apply(&self.till_service(8500), &[]);
+    /// Starts the till (a client agent) of `shop-0`, and applies a first revision that gives the till a healthy
+    /// service.
+    fn start_client_with_healthy_service(&self) -> Agent {
+        let till = self.start_client();
+        self.apply(&self.client_service_block(8500), &[]);
         self.wait_for_reports("a healthy till", |report| {
             report["Converged"] == true && report["Services"][0]["Passing"] == 1
         });
@@ -57,7 +58,7 @@ impl Fleet {
     }
 
     /// A service for the tills, whose check connects to a port of the hub.
-    fn till_service(&self, port: u16) -> String {
+    fn client_service_block(&self, port: u16) -> String {
         let check = format!(r#"check {{ tcp = "{}:{port}" interval = "1s" }}"#, self.hub.address);
         format!(r#"service {{ nodes = {{ role = "till" }} name = "pos" {check} }}"#)
     }
@@ -72,13 +73,13 @@ impl Fleet {
     }
 
     fn finish_update(&self, shop: usize) {
-        poll_until(DEADLINE, "the site's TTL check", || {
+        poll_until(WAIT_TIMEOUT, "the site's TTL check", || {
             (request(self.shops[shop].address, "PUT", "/v1/agent/check/pass/ready", b"").status == 200).then_some(())
         });
     }
 
     fn wait_for_reports(&self, what: &str, condition: impl Fn(&Value) -> bool) {
-        poll_until(DEADLINE, what, || {
+        poll_until(WAIT_TIMEOUT, what, || {
             let report = |number| get(self.hub.address, &format!("/v1/site/shop-{number}"))["Report"].take();
             let are_listed = get(self.hub.address, "/v1/sites").as_array()?.len() == self.shops.len();
             (are_listed && (0..self.shops.len()).all(|number| condition(&report(number)))).then_some(())
@@ -87,7 +88,7 @@ impl Fleet {
 
     /// Returns the rollout once it has ended or meets the condition.
     fn wait_for_rollout(&self, what: &str, condition: impl Fn(&Value) -> bool) -> Value {
-        poll_until(DEADLINE, what, || {
+        poll_until(WAIT_TIMEOUT, what, || {
             let rollout = get(self.hub.address, "/v1/fleet/rollout")["Rollout"].take();
             (rollout["Phase"] != "running" || condition(&rollout)).then_some(rollout)
         })
@@ -102,30 +103,30 @@ impl Fleet {
 #[test]
 fn a_rollout_stage_waits_while_its_target_nodes_are_shut_down() {
     let fleet = Fleet::start(1);
-    let till = fleet.start_selling();
+    let till = fleet.start_client_with_healthy_service();
     till.signal(Signal::TERM);
     till.wait();
     fleet.wait_for_reports("the till to leave", |report| report["ServiceCount"] == 0);
 
-    fleet.apply(&fleet.till_service(9), &["-stages=1", "-wait=1s"]);
+    fleet.apply(&fleet.client_service_block(9), &["-stages=1", "-wait=1s"]);
     let is_untested = |rollout: &Value| rollout["Stages"][0]["Untested"] == 1 && rollout["WaitingFor"].is_string();
     fleet.wait_for_rollout("an untested site", is_untested);
     let (_, status) = fleet.hub.run_cli(&["rollout", "status"]);
     assert!(status.contains("shop-0 has not, because its nodes with role=till are absent"), "{status}");
 
-    let _till = fleet.start_till();
+    let _till = fleet.start_client();
     fleet.assert_rollout_ends_as("undone");
 }
 
 #[test]
-fn a_rollout_stage_waits_only_for_an_old_problem_in_a_service_that_its_revision_changes() {
+fn a_stage_waits_for_an_already_failing_service_only_if_the_revision_changes_that_service() {
     let fleet = Fleet::start(1);
-    let _till = fleet.start_till();
-    fleet.apply(&fleet.till_service(9), &[]);
+    let _till = fleet.start_client();
+    fleet.apply(&fleet.client_service_block(9), &[]);
     fleet.wait_for_reports("a failing till", |report| {
         report["Converged"] == true && report["Problems"][0]["Service"] == "pos"
     });
-    let with_menu = |port| format!("{}\nservice {{ name = \"menu\" }}", fleet.till_service(port));
+    let with_menu = |port| format!("{}\nservice {{ name = \"menu\" }}", fleet.client_service_block(port));
     let staged = ["-stages=1", "-wait=1s"];
     fleet.apply(&with_menu(9), &staged);
     fleet.assert_rollout_ends_as("complete");
@@ -140,8 +141,8 @@ fn a_rollout_stage_waits_only_for_an_old_problem_in_a_service_that_its_revision_
 #[test]
 fn a_rollout_completes_even_if_an_unaffected_node_fails() {
     let fleet = Fleet::start(1);
-    let till = fleet.start_selling();
-    fleet.apply(&format!("{}\n{PENDING_CHECK}", fleet.till_service(8500)), &["-stages=1", "-wait=1s"]);
+    let till = fleet.start_client_with_healthy_service();
+    fleet.apply(&format!("{}\n{PENDING_CHECK}", fleet.client_service_block(8500)), &["-stages=1", "-wait=1s"]);
     fleet.wait_for_reports("the update", |report| report["AppliedRevision"] == 2);
     till.kill();
     fleet.wait_for_reports("the failure of the till", |report| report["Problems"][0]["Kind"] == "node");
@@ -150,16 +151,16 @@ fn a_rollout_completes_even_if_an_unaffected_node_fails() {
 }
 
 #[test]
-fn a_change_for_nodes_that_the_first_stage_lacks_reaches_only_one_site_that_has_them() {
+fn a_bad_change_is_tried_at_one_affected_site_if_no_first_stage_site_is_affected() {
     let fleet = Fleet::start(3);
     let _kiosks = [1, 2].map(|shop| {
         let arguments = [&format!("-datacenter=shop-{shop}"), "-node-meta=role:kiosk"];
         let (name, server) = (format!("kiosk-{shop}"), fleet.shops[shop].address);
         Agent::start_member(fleet.root.path(), &name, unique_address(), &[server], &arguments)
     });
-    let kiosk_service = |port| fleet.till_service(port).replace("till", "kiosk");
+    let kiosk_service = |port| fleet.client_service_block(port).replace("till", "kiosk");
     fleet.apply(&kiosk_service(8500), &[]);
-    poll_until(DEADLINE, "healthy kiosks", || {
+    poll_until(WAIT_TIMEOUT, "healthy kiosks", || {
         let report = |shop| get(fleet.hub.address, &format!("/v1/site/shop-{shop}"))["Report"].take();
         let is_healthy = |report: &Value| report["Converged"] == true && report["Services"][0]["Passing"] == 1;
         [1, 2].map(report).iter().all(is_healthy).then_some(())

@@ -11,7 +11,7 @@ use real::pool::poll_until;
 use rustix::process::Signal;
 use serde_json::Value;
 
-const DEADLINE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A hub with the site `shop`, which runs revision 1 with the price `1`.
 struct Fleet {
@@ -63,15 +63,15 @@ impl Fleet {
         self.run(&[&["fleet", "apply"], flags, &[directory.to_str().expect("a UTF-8 path")]].concat())
     }
 
-    /// Writes a window that stays closed for the next hours.
-    fn close_window(&self) {
+    /// Defines a maintenance window that stays closed for the next several hours.
+    fn define_closed_maintenance_window(&self) {
         let since = self.site_view()["Since"].as_str().expect("a time").to_owned();
         let hour: u32 = since[11..13].parse().expect("an hour");
         let (start, end) = (format!("-start={}:00", (hour + 12) % 24), format!("-end={}:30", (hour + 12) % 24));
         self.run(&["site", "window", "write", &start, &end, "-time-zone-label=tz", "nights"]);
     }
 
-    fn open_window(&self) {
+    fn define_open_maintenance_window(&self) {
         self.run(&["site", "window", "write", "-start=00:00", "-end=24:00", "-time-zone-label=tz", "nights"]);
     }
 
@@ -80,7 +80,7 @@ impl Fleet {
     }
 
     fn wait_for_revision(&self, revision: u64) {
-        poll_until(DEADLINE, &format!("revision {revision}"), || {
+        poll_until(WAIT_TIMEOUT, &format!("revision {revision}"), || {
             let report = get(self.hub.address, "/v1/sites")[0]["Report"].clone();
             (report["AppliedRevision"] == revision && report["Converged"] == true).then_some(())
         });
@@ -97,19 +97,19 @@ fn price_at(site: &Agent) -> String {
 }
 
 fn wait_for_price(site: &Agent, price: &str) {
-    poll_until(DEADLINE, "the new price", || (price_at(site) == price).then_some(()));
+    poll_until(WAIT_TIMEOUT, "the new price", || (price_at(site) == price).then_some(()));
 }
 
 /// A value that is large enough to be downloaded ahead of the window.
-fn large(digit: &str) -> String {
+fn large_value(digit: &str) -> String {
     digit.repeat(100_000)
 }
 
 #[test]
 fn a_site_prefetches_a_revision_and_applies_it_when_the_maintenance_window_opens() {
     let mut fleet = Fleet::start();
-    fleet.close_window();
-    let output = fleet.apply(&large("2"), &["-diff=false"]);
+    fleet.define_closed_maintenance_window();
+    let output = fleet.apply(&large_value("2"), &["-diff=false"]);
     assert!(output.contains("1 site waits for its maintenance window; the next window opens at"), "{output}");
     fleet.wait_for_prefetch();
     assert_eq!(price_at(&fleet.site), "1");
@@ -118,17 +118,17 @@ fn a_site_prefetches_a_revision_and_applies_it_when_the_maintenance_window_opens
 
     let mut newcomer = start_server(&fleet.root, "shop-2", unique_address(), &["-retry-join-wan", &fleet.invitation]);
     newcomer.wait_for_leadership();
-    wait_for_price(&newcomer, &large("2"));
+    wait_for_price(&newcomer, &large_value("2"));
     assert_eq!(price_at(&fleet.site), "1");
 
-    fleet.open_window();
-    wait_for_price(&fleet.site, &large("2"));
+    fleet.define_open_maintenance_window();
+    wait_for_price(&fleet.site, &large_value("2"));
 }
 
 #[test]
-fn a_site_that_a_revision_does_not_affect_is_not_counted_as_waiting() {
+fn an_unaffected_site_is_not_counted_as_waiting_for_its_maintenance_window() {
     let fleet = Fleet::start();
-    fleet.close_window();
+    fleet.define_closed_maintenance_window();
     let directory = fleet.root.path().join("fleet");
     let other = r#"assignment "other" { sites = { ring = "9" } keys "other/" { values = { a = "b" } } }"#;
     fs::write(directory.join("other.hcl"), other).unwrap();
@@ -138,43 +138,43 @@ fn a_site_that_a_revision_does_not_affect_is_not_counted_as_waiting() {
 }
 
 #[test]
-fn a_site_that_reconnects_outside_its_window_keeps_its_revision() {
+fn a_site_keeps_its_old_revision_after_reconnecting_outside_the_maintenance_window() {
     let mut fleet = Fleet::start();
-    fleet.close_window();
+    fleet.define_closed_maintenance_window();
     let address = fleet.site.address;
     fleet.site.signal(Signal::TERM);
-    poll_until(DEADLINE, "the site's exit", || fleet.site.has_exited().then_some(()));
-    fleet.apply(&large("2"), &["-diff=false"]);
+    poll_until(WAIT_TIMEOUT, "the site's exit", || fleet.site.has_exited().then_some(()));
+    fleet.apply(&large_value("2"), &["-diff=false"]);
     fleet.site = start_server(&fleet.root, "shop", address, &["-retry-join-wan", &fleet.invitation]);
     fleet.wait_for_prefetch();
     assert_eq!(price_at(&fleet.site), "1");
 }
 
 #[test]
-fn only_an_emergency_rollout_and_its_undo_bypass_a_closed_maintenance_window() {
+fn a_closed_maintenance_window_is_bypassed_only_to_apply_or_undo_an_emergency_rollout() {
     let mut fleet = Fleet::start();
-    fleet.close_window();
+    fleet.define_closed_maintenance_window();
     fleet.apply("2", &["-emergency"]);
     fleet.wait_for_revision(2);
     assert_eq!(get(fleet.hub.address, "/v1/fleet/rollout")["Rollout"]["Emergency"], true);
     fleet.run(&["rollout", "undo"]);
     fleet.wait_for_revision(1);
 
-    fleet.open_window();
+    fleet.define_open_maintenance_window();
     fleet.run(&["site", "label", "shop", "sale=yes"]);
     wait_for_price(&fleet.site, "0");
-    fleet.apply(&large("3"), &["-diff=false", "-emergency"]);
+    fleet.apply(&large_value("3"), &["-diff=false", "-emergency"]);
     fleet.wait_for_revision(3);
-    fleet.close_window();
+    fleet.define_closed_maintenance_window();
     fleet.run(&["site", "label", "shop", "sale="]);
     fleet.wait_for_prefetch();
     assert_eq!(price_at(&fleet.site), "0");
 }
 
 #[test]
-fn an_emergency_and_its_undo_say_that_they_deliver_the_changes_that_were_waiting() {
+fn the_cli_warns_that_an_emergency_rollout_and_its_undo_also_deliver_pending_changes() {
     let fleet = Fleet::start();
-    fleet.close_window();
+    fleet.define_closed_maintenance_window();
     fleet.apply("2", &[]);
     let output = fleet.apply("3", &["-emergency"]);
     assert!(output.contains("earlier changes still wait for a maintenance window at 1 site"), "{output}");
@@ -186,62 +186,67 @@ fn an_emergency_and_its_undo_say_that_they_deliver_the_changes_that_were_waiting
 }
 
 #[test]
-fn an_emergency_relabeling_bypasses_a_closed_window_once() {
+fn an_emergency_label_change_bypasses_a_closed_maintenance_window_only_once() {
     let fleet = Fleet::start();
-    fleet.close_window();
+    fleet.define_closed_maintenance_window();
     fleet.run(&["site", "label", "-emergency", "shop", "sale=yes"]);
     wait_for_price(&fleet.site, "0");
     let history = fleet.run(&["fleet", "history"]);
     assert!(history.contains("the relabeling is an emergency"), "{history}");
 
-    poll_until(DEADLINE, "the site's report", || (fleet.site_view()["Behind"] == false).then_some(()));
+    poll_until(WAIT_TIMEOUT, "the site's report", || (fleet.site_view()["Behind"] == false).then_some(()));
     fleet.run(&["site", "label", "shop", "sale="]);
-    poll_until(DEADLINE, "the wait", || fleet.run(&["site", "list"]).contains("waiting: window nights").then_some(()));
+    poll_until(WAIT_TIMEOUT, "the wait", || {
+        fleet.run(&["site", "list"]).contains("waiting: window nights").then_some(())
+    });
     assert_eq!(price_at(&fleet.site), "0");
 }
 
 #[test]
 fn a_staged_rollout_waits_for_the_maintenance_window_unless_it_is_expedited() {
     let mut fleet = Fleet::start();
-    fleet.close_window();
-    fleet.apply(&large("2"), &["-diff=false", "-stages=name=shop", "-wait=1s", "-detach"]);
+    fleet.define_closed_maintenance_window();
+    fleet.apply(&large_value("2"), &["-diff=false", "-stages=name=shop", "-wait=1s", "-detach"]);
     fleet.wait_for_prefetch();
-    poll_until(DEADLINE, "the reason for the wait", || {
+    poll_until(WAIT_TIMEOUT, "the reason for the wait", || {
         fleet.run(&["rollout", "status"]).contains("1 site waits for its maintenance window").then_some(())
     });
     assert_eq!(price_at(&fleet.site), "1");
     fleet.run(&["rollout", "expedite"]);
     fleet.run(&["rollout", "status", "-watch"]);
-    assert_eq!(price_at(&fleet.site), large("2"));
+    assert_eq!(price_at(&fleet.site), large_value("2"));
 }
 
 #[test]
-fn a_window_with_an_unknown_time_zone_stays_closed_and_says_why() {
+fn an_unknown_time_zone_keeps_a_maintenance_window_closed_and_is_reported_as_the_cause() {
     let mut fleet = Fleet::start();
     fleet.run(&["site", "label", "shop", "tz=Europe/Bern"]);
-    fleet.open_window();
-    fleet.apply(&large("2"), &["-diff=false"]);
+    fleet.define_open_maintenance_window();
+    fleet.apply(&large_value("2"), &["-diff=false"]);
     fleet.wait_for_prefetch();
     let details = fleet.run(&["site", "read", "shop"]);
     assert!(details.contains("nights cannot open: the time zone \"Europe/Bern\" is unknown"), "{details}");
     assert_eq!(price_at(&fleet.site), "1");
     fleet.run(&["site", "label", "shop", "tz=Europe/Zurich"]);
-    wait_for_price(&fleet.site, &large("2"));
+    wait_for_price(&fleet.site, &large_value("2"));
 }
 
 #[test]
 fn the_hub_withdraws_an_unapplied_change_once_the_maintenance_window_closes() {
     let mut fleet = Fleet::start();
-    fleet.open_window();
+    fleet.define_open_maintenance_window();
     let forbidden = fleet.root.path().join("fleet/forbidden.hcl");
     fs::write(&forbidden, r#"site "shop" { template { contents = "x" destination = "/till/till.conf" } }"#).unwrap();
     fleet.apply("2", &[]);
-    poll_until(DEADLINE, "the rejection", || (fleet.site_view()["Report"]["Rejected"]["Revision"] == 2).then_some(()));
-    fleet.close_window();
+    poll_until(WAIT_TIMEOUT, "the rejection", || {
+        (fleet.site_view()["Report"]["Rejected"]["Revision"] == 2).then_some(())
+    });
+    fleet.define_closed_maintenance_window();
 
-    // A site downloads ahead only if the offer that stands is the bundle that it runs.
+    // Wait for a prefetch to confirm that the hub has withdrawn the rejected revision. A site prefetches only while the
+    // hub offers the same bundle that the site already runs.
     fs::remove_file(forbidden).unwrap();
-    fleet.apply(&large("3"), &["-diff=false"]);
+    fleet.apply(&large_value("3"), &["-diff=false"]);
     fleet.wait_for_prefetch();
     assert_eq!(price_at(&fleet.site), "1");
     let log = fleet.site.output_lines().join("\n");

@@ -22,7 +22,7 @@ async fn the_rust_client_works_with_both_lictor_and_consul() {
         agent.wait_for_leadership();
         let client = connect(&format!("{}:8500", agent.address), "").await.unwrap();
         let scenario = async {
-            // Sessions require the node's gossip check.
+            // Wait for a passing check, because sessions require the node's gossip check.
             let mut checks = client.health().checks(Some(CheckStatus::Passing)).watch();
             while checks.next().await.unwrap().value.is_empty() {}
             let mut output = Vec::new();

@@ -15,7 +15,7 @@ use real::agent::{AGENT_TIMEOUT, Agent, Binary};
 use real::http::get_until;
 use real::plugins::{PluginAgent, lictor_command};
 use real::readme::{Block, blocks};
-use real::servers::{free_address, mock_server, start_fixed_http_server};
+use real::servers::{free_address, start_fixed_http_server, start_mock_server};
 use real::tools::{binaries_dir, expect_success, installed_command, target_dir, tools_dir};
 use serde_json::{Value, json};
 
@@ -142,7 +142,7 @@ fn the_renderer_example_lists_a_service_of_a_running_agent() {
 fn the_notifier_example_posts_a_notification() {
     Example { kind: "notifier", ..RUST }.assert_tests_pass();
     let (sender, requests) = mpsc::channel();
-    let server = mock_server(move |mut stream| {
+    let server = start_mock_server(move |mut stream| {
         let mut reader = BufReader::new(stream.try_clone().unwrap());
         let head: Vec<String> =
             reader.by_ref().lines().map(Result::unwrap).take_while(|line| !line.is_empty()).collect();
@@ -188,13 +188,13 @@ fn assert_discoverer_finds_device(example: Example) {
     assert!(output.contains("allow.urls") && !output.contains("trap"), "{output}");
 }
 
-/// Replaces the peer's address in the command of a project's README.
+/// Takes a command from a project's README, and replaces the example address in that command with `peer`.
 fn with_peer_address(peer: SocketAddr, command: &str) -> String {
     command.replace("127.0.0.1:9999", &peer.to_string())
 }
 
 #[test]
-fn plugin_new_creates_nothing_for_an_unsupported_kind_or_language() {
+fn the_plugin_new_command_creates_nothing_for_an_unsupported_kind_or_language() {
     let folder = tempfile::tempdir().unwrap();
     for (kind, language, expected) in [
         ("probe", "rust", "use check, renderer, notifier or discoverer"),
@@ -216,11 +216,11 @@ struct Example {
     language: &'static str,
     /// The README's install command, which `tests/setup` has already run.
     install: &'static str,
-    /// The directory that the install command creates, and where `tests/setup` put that directory.
+    /// The directory that the install command creates, and the location of that directory as prepared by `tests/setup`.
     installed: Option<(&'static str, &'static str)>,
     /// The component that the README's commands build.
     component: &'static str,
-    /// Whether compilation is slow enough to cache across runs.
+    /// Whether the component compiles so slowly that its precompiled form is cached across test runs.
     large: bool,
 }
 

@@ -1,4 +1,5 @@
-//! Runs the example without `init` in `docs/security.md` as printed. Each machine is a loopback address and a directory.
+//! Runs an example from `docs/security.md` as printed: the setup that does not use `init`. Each machine is represented
+//! by a loopback address and a directory.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -12,7 +13,7 @@ use real::pool::poll_until;
 use real::tools::expect_success;
 use real::{plugins, readme, servers};
 
-const PAGE: &str = include_str!("../../../docs/security.md");
+const SECURITY_PAGE: &str = include_str!("../../../docs/security.md");
 
 struct Machines<'a> {
     directory: &'a Path,
@@ -51,7 +52,7 @@ fn the_secure_cluster_example_works_as_documented() {
     let copy = format!("install -D {:?} /etc/lictor/http_json.wasm", plugins::built_component_path("http_json"));
     expect_success(machines.run("client1", &copy));
 
-    let blocks = readme::blocks(PAGE.split_once("\n## Without init").expect("the second example").1);
+    let blocks = readme::blocks(SECURITY_PAGE.split_once("\n## Without init").expect("the second example").1);
     let [steps @ .., peers, results] = &blocks[..] else { panic!("the page ends with two blocks that verify") };
     let mut agents = Vec::new();
     for block in steps {

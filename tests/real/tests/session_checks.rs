@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use crate::authorization::api::{eventually, json_str_or_empty, start_default_deny_server};
 
 /// Returns the requests that write `check` through the catalog and through a transaction.
-fn write_requests(mut check: Value) -> [String; 2] {
+fn check_registration_requests(mut check: Value) -> [String; 2] {
     (check["Node"], check["CheckID"]) = (json!("monitor"), json!("alive"));
     [
         format!("PUT catalog/register {}", json!({"Node": "monitor", "Address": "192.0.2.1", "Check": check})),
@@ -15,7 +15,7 @@ fn write_requests(mut check: Value) -> [String; 2] {
 }
 
 #[test]
-fn a_session_check_follows_its_session() {
+fn a_session_check_passes_only_while_its_session_is_valid() {
     let (_agent, root) = start_default_deny_server(Binary::Lictor, &[r#"-hcl=session_ttl_min = "1s""#]);
     let definition = json!({"SessionName": "beat"});
     let stored = || root.list("health/node/monitor").remove(0);
@@ -23,7 +23,8 @@ fn a_session_check_follows_its_session() {
         let session = json!({"Name": "beat", "Node": "monitor", "NodeChecks": ["alive"], "TTL": ttl});
         json_str_or_empty(&root.call_ok(&format!("PUT session/create {session}"))["ID"]).to_owned()
     };
-    for write in write_requests(json!({"Type": "session", "Status": "passing", "Definition": definition})) {
+    for write in check_registration_requests(json!({"Type": "session", "Status": "passing", "Definition": definition}))
+    {
         root.call_ok(&write);
         let check = stored();
         assert_eq!(
@@ -42,7 +43,7 @@ fn a_session_check_follows_its_session() {
 }
 
 #[test]
-fn an_incomplete_session_check_is_accepted_only_as_critical() {
+fn an_incomplete_session_check_is_accepted_only_with_critical_status() {
     let (_agent, root) = start_default_deny_server(Binary::Lictor, &[]);
     for mut check in [
         json!({"Type": "session"}),
@@ -51,9 +52,9 @@ fn an_incomplete_session_check_is_accepted_only_as_critical() {
         json!({"Type": "Session", "Definition": {"SessionName": "beat"}}),
         json!({"Type": "sesion", "Definition": {"SesionName": "beat"}}),
     ] {
-        write_requests(check.clone()).iter().for_each(|write| drop(root.call_ok(write)));
+        check_registration_requests(check.clone()).iter().for_each(|write| drop(root.call_ok(write)));
         check["Status"] = json!("passing");
-        for write in write_requests(check) {
+        for write in check_registration_requests(check) {
             let response = root.call(&write);
             let names_remedy = response.text().contains(r#"Type "session" and Definition.SessionName"#);
             assert!(response.status == 400 && names_remedy, "{write}: {}", response.text());
@@ -74,14 +75,14 @@ fn a_catalog_check_with_an_unknown_type_or_field_is_accepted_with_one_warning() 
         for route in 0..2 {
             for status in ["passing", "warning", "passing"] {
                 check["Status"] = json!(status);
-                root.call_ok(&write_requests(check.clone())[route]);
+                root.call_ok(&check_registration_requests(check.clone())[route]);
                 assert_eq!(root.list("health/node/monitor")[0]["Status"], status);
             }
             root.call_ok(r#"PUT catalog/deregister {"Node": "monitor", "CheckID": "alive"}"#);
             expected.extend(named);
         }
     }
-    root.call_ok(&write_requests(json!({"Type": "last"}))[0]);
+    root.call_ok(&check_registration_requests(json!({"Type": "last"}))[0]);
     assert_eq!(root.list("health/node/monitor")[0]["Type"], "last");
     expected.push(r#"Type "last""#);
 

@@ -21,7 +21,7 @@ fn put(agent: &Agent, key: &str, size: usize) -> Response {
     request(agent.address, "PUT", &format!("/v1/kv/{key}"), &vec![b'x'; size])
 }
 
-fn poll(address: Ipv4Addr, path: &str, is_wanted: impl Fn(&Value) -> bool) {
+fn wait_for_json(address: Ipv4Addr, path: &str, is_wanted: impl Fn(&Value) -> bool) {
     poll_until(AGENT_TIMEOUT, path, || is_wanted(&get(address, path)).then_some(()));
 }
 
@@ -63,7 +63,7 @@ mod disk {
     }
 
     fn assert_writes_resume(agent: &Agent) {
-        poll(agent.address, SHORTAGES_PATH, |all| *all == json!([]));
+        wait_for_json(agent.address, SHORTAGES_PATH, |all| *all == json!([]));
         assert_eq!(put(agent, "new", 10).status, 200);
     }
 
@@ -79,7 +79,7 @@ mod disk {
         let failed = (0..20).map(|_| put(&agent, "large", 400_000)).find(|response| response.status != 200);
         assert!(failed.expect("the disk is full").text().contains("No space left on device"));
         assert_reads_but_rejects_writes(&mut agent, "No space left on device");
-        disk.free_space();
+        disk.remove_filler_file();
         assert_writes_resume(&agent);
 
         assert_eq!(put(&agent, "price", 5).status, 200);
@@ -87,12 +87,12 @@ mod disk {
         agent.kill();
         let mut agent = start(&disk, address, &[]);
         assert_reads_but_rejects_writes(&mut agent, "the write was rejected");
-        disk.free_space();
+        disk.remove_filler_file();
         assert_writes_resume(&agent);
     }
 
     #[test]
-    fn a_server_starts_on_a_read_only_disk_with_every_acknowledged_write() {
+    fn a_server_starts_on_a_read_only_disk_and_still_serves_acknowledged_writes() {
         let (disk, address) = (SmallDisk::mount_with_mib(32), unique_address());
         let agent = start(&disk, address, &[]);
         assert_eq!(put(&agent, "price", 5).status, 200);
@@ -131,9 +131,9 @@ mod disk {
         let (directory, disk) = (tempfile::tempdir().expect("a temporary directory"), SmallDisk::mount_with_mib(32));
         write_config_file(directory.path(), "door.hcl", r#"check { name = "door" ttl = "1h" status = "passing" }"#);
         let mut agent = start(&disk, unique_address(), &[&format!("-config-dir={}", directory.path().display())]);
-        poll(agent.address, "/v1/health/state/passing", |checks| checks.to_string().contains("door"));
+        wait_for_json(agent.address, "/v1/health/state/passing", |checks| checks.to_string().contains("door"));
         disk.fill();
-        // The server measures the free space after each write.
+        // Try several writes, because the server measures the free space only after each write.
         assert!((0..3).any(|number| put(&agent, &number.to_string(), 10).status == 503));
         write_config_file(directory.path(), "new.hcl", r#"service { name = "new" }"#);
         assert!(agent.run_cli(&["reload"]).0);
@@ -141,7 +141,8 @@ mod disk {
 
         request(agent.address, "PUT", "/v1/agent/check/warn/door", b"");
 
-        // The result must not wait for the retry of the failed registration, which comes after 15 seconds or more.
+        // The check result must reach the catalog without waiting until the failed registration is retried. That retry
+        // takes place after 15 seconds or more.
         let has_result = || (get(agent.address, "/v1/health/state/warning") != json!([])).then_some(());
         poll_until(Duration::from_secs(12), "the check's result", has_result);
     }
@@ -177,9 +178,9 @@ mod disk {
         let response = request(address, "PUT", "/v1/agent/service/register", br#"{"Name": "till"}"#);
 
         assert!(response.status == 500 && response.text().contains("the change is in effect"), "{}", response.text());
-        poll(address, SHORTAGES_PATH, |all| all[0]["Resource"] == "disk");
-        disk.free_space();
-        poll(address, SHORTAGES_PATH, |all| *all == json!([]));
+        wait_for_json(address, SHORTAGES_PATH, |all| all[0]["Resource"] == "disk");
+        disk.remove_filler_file();
+        wait_for_json(address, SHORTAGES_PATH, |all| *all == json!([]));
         agent.kill();
         disk.remount("ro");
         let [log, pid] = ["log", "pid"].map(|name| format!("-{name}-file={}/agent.{name}", disk.path().display()));
@@ -189,7 +190,7 @@ mod disk {
         // If a service is deregistered before it was saved, the agent has nothing left to save.
         assert_eq!(request(address, "PUT", "/v1/agent/service/register", br#"{"Name": "brief"}"#).status, 500);
         assert_eq!(request(address, "PUT", "/v1/agent/service/deregister/brief", b"").status, 200);
-        poll(address, SHORTAGES_PATH, |all| *all == json!([]));
+        wait_for_json(address, SHORTAGES_PATH, |all| *all == json!([]));
     }
 
     #[test]
@@ -207,11 +208,11 @@ mod disk {
         let config = format!("-config-file={}", write_config_file(directory.path(), "templates.hcl", &config));
         let mut agent = Agent::start(Binary::Lictor, &["-dev", &config]);
         agent.wait_for_leadership();
-        poll(agent.address, "/v1/agent/templates", |all| {
+        wait_for_json(agent.address, "/v1/agent/templates", |all| {
             (0..2).all(|at| all[at]["Error"].to_string().contains("space"))
         });
 
-        disk.free_space();
+        disk.remove_filler_file();
 
         poll_until(AGENT_TIMEOUT, "both files", || (path("single").exists() && path("grouped").exists()).then_some(()));
     }
@@ -228,7 +229,7 @@ mod disk {
     }
 
     #[test]
-    fn a_follower_that_cannot_write_forwards_requests_and_rejects_deleted_tokens() {
+    fn a_follower_with_a_full_disk_still_forwards_requests_and_rejects_deleted_tokens() {
         let (directory, disk) = (tempfile::tempdir().expect("a temporary directory"), SmallDisk::mount_with_mib(32));
         let acl = r#"-hcl=acl { enabled = true default_policy = "deny" tokens { initial_management = "root" agent = "root" default = "root" } }"#;
         let rendered = directory.path().join("rendered");
@@ -282,8 +283,8 @@ mod disk {
         poll_until(AGENT_TIMEOUT, "the new service in DNS", || dns_resolves_test_service(&full).then_some(()));
         assert_eq!(get(full.address, SHORTAGES_PATH)[0]["Resource"], "disk");
 
-        disk.free_space();
-        poll(full.address, SHORTAGES_PATH, |all| *all == json!([]));
+        disk.remove_filler_file();
+        wait_for_json(full.address, SHORTAGES_PATH, |all| *all == json!([]));
         assert_eq!(call(&leader, "PUT", "/v1/kv/a", b"3").status, 200);
         shows("3");
     }
@@ -307,7 +308,7 @@ mod disk {
         disk.fill();
         poll_until(AGENT_TIMEOUT, "a rejected write", || (put(&site, "new", 500_000).status == 503).then_some(()));
         report(&|problems| problems[0]["Name"] == "shortage:disk");
-        disk.free_space();
+        disk.remove_filler_file();
         report(&|problems| *problems == json!([]));
     }
 }
@@ -316,7 +317,7 @@ mod host {
     use super::*;
 
     #[test]
-    fn a_lack_of_threads_neither_ends_the_agent_nor_fails_its_checks() {
+    fn a_thread_shortage_does_not_stop_the_agent_or_fail_its_checks() {
         let disk = SmallDisk::mount_with_mib(32);
         // The thread limit does not apply to root, so run as another user. That user may need a capability to reach the
         // build directory.
@@ -332,20 +333,20 @@ mod host {
         let mut agent =
             Agent::spawn(as_user(&Binary::Lictor.path().display().to_string()), unique_address(), &arguments);
         agent.wait_for_leadership();
-        poll(agent.address, "/v1/agent/checks", |checks| checks["true"]["Status"] == "passing");
-        // Idle threads end after 30 seconds.
+        wait_for_json(agent.address, "/v1/agent/checks", |checks| checks["true"]["Status"] == "passing");
+        // Wait 33 seconds, because the agent's idle threads exit after 30 seconds.
         repeat_for(Duration::from_secs(33), || assert!(!agent.has_exited()));
 
         let limited = as_user("prlimit").args([&format!("--pid={}", agent.id()), "--nproc=1:"]).status();
 
         assert!(limited.expect("prlimit is installed").success());
-        poll(agent.address, SHORTAGES_PATH, |all| all[0]["Resource"] == "threads");
+        wait_for_json(agent.address, SHORTAGES_PATH, |all| all[0]["Resource"] == "threads");
         assert_eq!(request(agent.address, "PUT", "/v1/agent/service/register", br#"{"Name": "till"}"#).status, 200);
         assert_eq!(get(agent.address, "/v1/agent/checks")["true"]["Status"], "passing");
     }
 
     #[test]
-    fn a_check_script_that_uses_much_memory_is_killed_when_the_host_is_out_of_memory() {
+    fn a_memory_hungry_check_script_is_killed_when_the_host_is_out_of_memory() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let meminfo = write_config_file(directory.path(), "meminfo", "MemTotal: 800000 kB\nMemAvailable: 1000 kB\n");
         let mut command = Command::new("unshare");
@@ -356,7 +357,9 @@ mod host {
         let mut agent = Agent::spawn(command, unique_address(), &["-dev", "-enable-local-script-checks", check]);
         agent.wait_for_leadership();
 
-        poll(agent.address, "/v1/agent/checks", |checks| checks["dd"]["Output"].to_string().contains("out of memory"));
+        wait_for_json(agent.address, "/v1/agent/checks", |checks| {
+            checks["dd"]["Output"].to_string().contains("out of memory")
+        });
     }
 }
 
@@ -375,7 +378,7 @@ fn the_agent_raises_its_own_open_file_limit_but_scripts_keep_the_original_limit(
     for connection in &mut connections {
         assert_eq!(connection.request("GET", "/v1/status/leader", b"").expect("a response").status, 200);
     }
-    poll(agent.address, "/v1/agent/checks", |checks| checks["limit"]["Status"] == "passing");
+    wait_for_json(agent.address, "/v1/agent/checks", |checks| checks["limit"]["Status"] == "passing");
 }
 
 #[test]
@@ -412,7 +415,7 @@ fn checks_keep_running_when_idle_connections_reach_the_open_file_limit() {
     let check = format!(r#"-hcl=check {{ name = "up" args = ["test", "!", "-e", {down:?}] interval = "1s" }}"#);
     let mut agent = Agent::spawn(command, unique_address(), &["-dev", "-enable-local-script-checks", &check]);
     agent.wait_for_leadership();
-    poll(agent.address, "/v1/agent/checks", |checks| checks["up"]["Status"] == "passing");
+    wait_for_json(agent.address, "/v1/agent/checks", |checks| checks["up"]["Status"] == "passing");
 
     let mut connections: Vec<_> = (0..64).map(|_| Connection::open(agent.address).expect("a connection")).collect();
 
@@ -431,7 +434,7 @@ fn reaching_the_open_file_limit_does_not_fail_checks() {
     let check = r#"-hcl=check { name = "true" args = ["true"] interval = "1s" }"#;
     let mut agent = Agent::start(Binary::Lictor, &["-dev", "-enable-local-script-checks", check]);
     agent.wait_for_leadership();
-    poll(agent.address, "/v1/agent/checks", |checks| checks["true"]["Status"] == "passing");
+    wait_for_json(agent.address, "/v1/agent/checks", |checks| checks["true"]["Status"] == "passing");
     let mut connection = Connection::open(agent.address).expect("a connection");
     let mut checks = || connection.request("GET", "/v1/agent/checks", b"").expect("a response").text();
     assert!(checks().contains("passing"));
@@ -444,7 +447,7 @@ fn reaching_the_open_file_limit_does_not_fail_checks() {
 }
 
 #[test]
-fn the_agent_disables_a_template_that_repeatedly_crashed_it() {
+fn a_template_is_disabled_after_crashing_the_agent_repeatedly() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let path = |name: &str| directory.path().join(name);
     let config = format!(
@@ -468,7 +471,7 @@ fn the_agent_disables_a_template_that_repeatedly_crashed_it() {
     agent.wait_for_line("the template is disabled for 10 minutes because it was running during 2 crashes");
     poll_until(AGENT_TIMEOUT, "the other template", || path("harmless").exists().then_some(()));
     assert!(get(address, "/v1/agent/templates")[0]["Error"].to_string().contains("disabled"));
-    // An orderly restart ends the template's quarantine.
+    // A clean restart enables the template again, so the agent crashes once more.
     agent.signal(Signal::INT);
     agent.wait();
     let mut agent = start();
@@ -476,7 +479,7 @@ fn the_agent_disables_a_template_that_repeatedly_crashed_it() {
 }
 
 #[test]
-fn a_ca_bundle_that_is_installed_later_needs_no_restart() {
+fn the_agent_uses_a_newly_installed_ca_bundle_without_a_restart() {
     let (directory, address) = (tempfile::tempdir().expect("a temporary directory"), unique_address());
     let path = |name: &str| directory.path().join(name).display().to_string();
     let certificate = ["tls", "cert", "create", "-server", &format!("-additional-ipaddress={address}")];
@@ -495,16 +498,16 @@ fn a_ca_bundle_that_is_installed_later_needs_no_restart() {
     let config = format!("-config-file={}", write_config_file(directory.path(), "https.hcl", &config));
     let mut agent = Agent::spawn(command, address, &["-dev", &config]);
     agent.wait_for_leadership();
-    poll(address, "/v1/agent/checks", |checks| checks["api"]["Output"].to_string().contains("x509"));
+    wait_for_json(address, "/v1/agent/checks", |checks| checks["api"]["Output"].to_string().contains("x509"));
 
     fs::copy(path("consul-agent-ca.pem"), path("bundle.pem")).expect("the directory is writable");
 
-    poll(address, "/v1/agent/checks", |checks| checks["api"]["Status"] == "passing");
+    wait_for_json(address, "/v1/agent/checks", |checks| checks["api"]["Status"] == "passing");
 }
 
 /// Sources the service script as OpenRC does, with stubs for OpenRC's own commands.
 #[test]
-fn the_openrc_script_fails_for_a_rejected_configuration() {
+fn the_openrc_script_fails_if_the_agent_configuration_is_invalid() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let script = include_str!("../../../cross/services/lictor.openrc")
         .replace("/usr/bin/lictor", &Binary::Lictor.path().display().to_string())

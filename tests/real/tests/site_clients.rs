@@ -1,4 +1,5 @@
-//! One invitation sets up a shop's server and its tills, and the tills follow a replaced server. Needs root.
+//! A site's server and its client agents (the tills of a shop) join with the same invitation. When the server is
+//! replaced, the client agents move to the new server. Needs root.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -8,8 +9,8 @@ use real::namespaces::{Host, Network};
 use real::pool::poll_until;
 use serde_json::Value;
 
-/// Covers the detection of a failed server, a search on the LAN, a restart and another search.
-const RETURN_TIMEOUT: Duration = Duration::from_secs(90);
+/// The time allowed for detecting a failed server, searching the LAN, restarting and searching again.
+const REJOIN_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// A host with its own configuration directory and data directory.
 struct Machine {
@@ -22,7 +23,8 @@ impl Machine {
         self.directory.join("etc")
     }
 
-    /// Runs `lictor` with the management token of `cluster`. Returns its output, as an error if it has failed.
+    /// Runs `lictor` with the management token of `cluster`. Returns stdout if the command succeeds, and stderr as the
+    /// error if it fails.
     fn try_run(&self, cluster: &Machine, words: &[&str]) -> Result<String, String> {
         let mut command = self.host.command(&Binary::Lictor.path());
         command.args(words).env("CONSUL_HTTP_ADDR", format!("{}:8500", self.host.address));
@@ -36,7 +38,7 @@ impl Machine {
 
     /// Repeats a command until it succeeds.
     fn run(&self, cluster: &Machine, words: &[&str]) -> String {
-        poll_until(RETURN_TIMEOUT, &format!("success of {words:?}"), || self.try_run(cluster, words).ok())
+        poll_until(REJOIN_TIMEOUT, &format!("success of {words:?}"), || self.try_run(cluster, words).ok())
     }
 
     fn init(&self, flags: &[&str]) -> Result<String, String> {
@@ -58,7 +60,7 @@ impl Machine {
 }
 
 #[test]
-fn tills_join_with_the_invitation_of_their_shop_and_follow_its_new_server() {
+fn client_agents_join_with_the_site_invitation_and_move_to_a_replacement_server() {
     let (network, directory) = (Network::with_hosts(5), tempfile::tempdir().unwrap());
     let [hub, old, new, till, spare] = std::array::from_fn(|place| Machine {
         host: network.host(place).clone(),

@@ -14,9 +14,9 @@ use serde_json::Value;
 
 const ROOT_TOKEN: &str = "5b0e6f0a-7c1d-4e55-9a77-0c2f1d8e3b41";
 const TILL_TOKEN: &str = "0d5c2a1e-3f4b-4c6d-8e7f-000000000001";
-const ALLOW: &str = "fleet { allow_diagnostics = true }";
-const MUTUAL_TLS: &str = "-hcl=verify_incoming = true verify_outgoing = true verify_server_hostname = true";
-const RELOADED: &str = "Configuration reload complete";
+const ALLOW_DIAGNOSTICS_CONFIG: &str = "fleet { allow_diagnostics = true }";
+const MUTUAL_TLS_FLAG: &str = "-hcl=verify_incoming = true verify_outgoing = true verify_server_hostname = true";
+const RELOAD_COMPLETE_MESSAGE: &str = "Configuration reload complete";
 
 fn start_server(directory: &Path, name: &str, more: &[&str]) -> Agent {
     let acl = format!(
@@ -59,13 +59,13 @@ fn status(address: Ipv4Addr, path: &str, token: &str) -> u16 {
 }
 
 #[test]
-fn a_hub_reads_the_logs_crashes_and_findings_of_the_nodes_that_permit_it() {
+fn the_hub_can_read_a_nodes_logs_and_other_diagnostics_if_the_node_allows_it() {
     let temporary = tempfile::tempdir().unwrap();
     let directory = temporary.path();
-    let allow = format!("-hcl={ALLOW}");
+    let allow = format!("-hcl={ALLOW_DIAGNOSTICS_CONFIG}");
     let hub = start_server(directory, "hub", &[allow.as_str()]);
     let site_invitation = invite(&hub, &["invite", "-site"]);
-    let mut shop = start_server(directory, "shop", &["-retry-join-wan", &site_invitation, MUTUAL_TLS, &allow]);
+    let mut shop = start_server(directory, "shop", &["-retry-join-wan", &site_invitation, MUTUAL_TLS_FLAG, &allow]);
     shop.wait_for_line("site connection established");
     let (config, invitation) =
         (write_config_file(directory, "till.hcl", "fleet { allow_diagnostics = false }"), invite(&shop, &["invite"]));
@@ -76,7 +76,8 @@ fn a_hub_reads_the_logs_crashes_and_findings_of_the_nodes_that_permit_it() {
     let mut till = Agent::start_member(directory, "till", address, &[], &arguments);
     till.wait_for_line("agent running!");
 
-    // A node without the setting is refused, and does not hide the other node.
+    // Fetching the log fails for the node `till`, which does not enable `fleet.allow_diagnostics`. The output still
+    // includes the log of the site's server.
     let (code, output) = poll_until(AGENT_TIMEOUT, "the till in the list", || {
         let result = run_as(&hub, ROOT_TOKEN, &["site", "logs", "shop"]);
         result.1.contains("==> till, lictor").then_some(result)
@@ -84,20 +85,23 @@ fn a_hub_reads_the_logs_crashes_and_findings_of_the_nodes_that_permit_it() {
     assert!(code == 1 && output.contains("ERROR: the node does not set fleet.allow_diagnostics"), "{output}");
     assert!(output.contains("site connection established") && !directory.join("till/crash-log").exists(), "{output}");
 
-    write_config_file(directory, "till.hcl", ALLOW);
+    write_config_file(directory, "till.hcl", ALLOW_DIAGNOSTICS_CONFIG);
     till.signal(Signal::HUP);
-    till.wait_for_line(RELOADED);
+    till.wait_for_line(RELOAD_COMPLETE_MESSAGE);
     let nodes = logs(&hub, "-since=1h");
     assert_eq!([&nodes[0]["Node"], &nodes[1]["Node"]], ["shop", "till"]);
-    assert!(nodes[1]["Lines"].to_string().contains(RELOADED) && nodes[1]["Crashes"].is_null(), "{nodes}");
-    assert!(!logs(&hub, "-since=1ms").to_string().contains(RELOADED));
+    assert!(
+        nodes[1]["Lines"].to_string().contains(RELOAD_COMPLETE_MESSAGE) && nodes[1]["Crashes"].is_null(),
+        "{nodes}"
+    );
+    assert!(!logs(&hub, "-since=1ms").to_string().contains(RELOAD_COMPLETE_MESSAGE));
 
     till.kill();
     let _till = Agent::start_member(directory, "till", address, &[], &arguments);
     let nodes = logs(&hub, "-node=till");
     let crash = &nodes[0]["Crashes"][0];
     assert!(crash["Reason"].as_str().unwrap().contains("was killed"), "{nodes}");
-    assert!(crash["Lines"].to_string().contains(RELOADED) && nodes[1].is_null(), "{nodes}");
+    assert!(crash["Lines"].to_string().contains(RELOAD_COMPLETE_MESSAGE) && nodes[1].is_null(), "{nodes}");
 
     let (code, output) = poll_until(AGENT_TIMEOUT, "the till's finding", || {
         let result = run_as(&hub, ROOT_TOKEN, &["site", "doctor", "shop"]);
@@ -108,7 +112,8 @@ fn a_hub_reads_the_logs_crashes_and_findings_of_the_nodes_that_permit_it() {
     let (_, output) = run_as(&hub, ROOT_TOKEN, &["site", "doctor", "shop", "-node=till", "-skip=templates"]);
     assert!(output.contains(" on till.") && !output.contains("till.conf"), "{output}");
 
-    // A token reaches only the nodes that it may read, and `doctor` applies its permissions on the node.
+    // A token gives access only to the nodes that it is authorized to read. On each node, `doctor` runs with the
+    // token's permissions.
     run(&hub, &["acl", "policy", "create", "-name=till", r#"-rules=agent "till" { policy = "read" }"#]);
     run(&hub, &["acl", "token", "create", "-policy-name=till", "-secret", TILL_TOKEN]);
     let (_, output) = run_as(&hub, TILL_TOKEN, &["site", "doctor", "shop"]);

@@ -13,11 +13,12 @@ use real::pool::poll_until;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-const ROOT: &str = "5b0e6f0a-7c1d-4e55-9a77-0c2f1d8e3b41";
-const REPAIR: &str = "0d5c2a1e-3f4b-4c6d-8e7f-9a0b1c2d3e4f";
+const ROOT_TOKEN: &str = "5b0e6f0a-7c1d-4e55-9a77-0c2f1d8e3b41";
+const REPAIR_TOKEN: &str = "0d5c2a1e-3f4b-4c6d-8e7f-9a0b1c2d3e4f";
 const REPAIR_ACCESSOR: &str = "6e3d94e1-9c4c-4f0f-9a0b-5b1d3f8b6d11";
 
-/// A hub with ACLs that allow by default, and the site `shop`, whose server `box` has a listed port.
+/// A hub with default-allow ACLs, and the site `shop`. The site's server `box` lists the port of `listener` in
+/// `fleet.forward`.
 struct Fleet {
     hub: Agent,
     site: Agent,
@@ -27,25 +28,27 @@ struct Fleet {
 }
 
 fn acl_flag() -> String {
-    format!(r#"-hcl=acl {{ enabled = true default_policy = "allow" tokens {{ initial_management = "{ROOT}" }} }}"#)
+    format!(
+        r#"-hcl=acl {{ enabled = true default_policy = "allow" tokens {{ initial_management = "{ROOT_TOKEN}" }} }}"#
+    )
 }
 
 fn run(agent: &Agent, words: &[&str]) -> String {
-    let (succeeded, output) = agent.run_cli(&[words, &["-token", ROOT]].concat());
+    let (succeeded, output) = agent.run_cli(&[words, &["-token", ROOT_TOKEN]].concat());
     assert!(succeeded, "{words:?}: {output}");
     output
 }
 
-fn refusal(agent: &Agent, token: &str, site: &str, target: &str) -> String {
+fn assert_forward_fails(agent: &Agent, token: &str, site: &str, target: &str) -> String {
     let (succeeded, output) = agent.run_cli(&["site", "forward", &format!("-token={token}"), site, target]);
     assert!(!succeeded, "{output}");
     output
 }
 
 /// A running `site forward`. Dropping it kills the process.
-struct Forward(Child);
+struct ForwardProcess(Child);
 
-impl Drop for Forward {
+impl Drop for ForwardProcess {
     fn drop(&mut self) {
         // The process may have exited already.
         let _ = self.0.kill();
@@ -53,7 +56,7 @@ impl Drop for Forward {
     }
 }
 
-impl Forward {
+impl ForwardProcess {
     fn wait_for_exit(&mut self) {
         poll_until(AGENT_TIMEOUT, "end of the command", || self.0.try_wait().expect("our own child"));
     }
@@ -83,21 +86,24 @@ impl Fleet {
             &hub,
             &["acl", "policy", "create", "-name=repair", "-valid-datacenter=shop", r#"-rules=forward = "write""#],
         );
-        run(&hub, &["acl", "token", "create", "-policy-name=repair", "-secret", REPAIR, "-accessor", REPAIR_ACCESSOR]);
+        run(
+            &hub,
+            &["acl", "token", "create", "-policy-name=repair", "-secret", REPAIR_TOKEN, "-accessor", REPAIR_ACCESSOR],
+        );
         Fleet { hub, site, listener, target: format!("box:{port}"), directory }
     }
 
-    /// Starts the command with pipes, and accepts its connection.
-    fn forward(&self, agent: &Agent, flags: &[&str]) -> (Forward, TcpStream) {
+    /// Starts `site forward` with piped stdin and stdout, and accepts the forwarded connection at the target.
+    fn forward(&self, agent: &Agent, flags: &[&str]) -> (ForwardProcess, TcpStream) {
         let mut command = Command::new(Binary::Lictor.path());
-        command.args(["site", "forward", "-token", REPAIR]).args(flags).args(["shop", self.target.as_str()]);
+        command.args(["site", "forward", "-token", REPAIR_TOKEN]).args(flags).args(["shop", self.target.as_str()]);
         command.env("CONSUL_HTTP_ADDR", format!("{}:8500", agent.address));
         let child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("the binary can be started");
-        (Forward(child), self.accept())
+        (ForwardProcess(child), self.accept())
     }
 
-    /// Starts the command, and waits until data flows.
-    fn open_idle_connection(&self, flags: &[&str]) -> (Forward, TcpStream) {
+    /// Starts `site forward`, and waits until data flows.
+    fn open_idle_connection(&self, flags: &[&str]) -> (ForwardProcess, TcpStream) {
         let (mut forward, mut target) = self.forward(&self.hub, flags);
         target.write_all(b"!").expect("an open connection");
         forward.0.stdout.as_mut().expect("piped").read_exact(&mut [0]).expect("the target's greeting");
@@ -110,7 +116,7 @@ impl Fleet {
         stream
     }
 
-    /// Waits for an audit event of `node` whose result has this value.
+    /// Waits for an audit event of `node` in which `result[field]` equals `value`.
     fn wait_for_event(&self, node: &str, field: &str, value: &Value) -> Value {
         let directory = self.directory.path().join(node).join("audit");
         poll_until(AGENT_TIMEOUT, &format!("audit event of {node} with {field} {value}"), || {
@@ -129,14 +135,14 @@ fn read_to_end(mut stream: impl Read) -> Vec<u8> {
 }
 
 #[test]
-fn the_unusual_api_port_of_another_node_is_refused() {
+fn forwarding_to_the_custom_api_port_of_another_node_is_refused() {
     let fleet = Fleet::start();
     let port = fleet.listener.local_addr().unwrap().port();
     let arguments = ["-datacenter=shop", &format!("-http-port={port}")];
     let _till =
         Agent::start_member(fleet.directory.path(), "till", unique_address(), &[fleet.site.address], &arguments);
     poll_until(AGENT_TIMEOUT, "the till", || fleet.site.run_cli(&["members"]).1.contains("till").then_some(()));
-    let output = refusal(&fleet.hub, ROOT, "shop", &format!("till:{port}"));
+    let output = assert_forward_fails(&fleet.hub, ROOT_TOKEN, "shop", &format!("till:{port}"));
     assert!(output.contains("an agent's ports are never forwarded"), "{output}");
 }
 
@@ -180,32 +186,32 @@ fn a_forwarded_port_carries_data_in_both_directions_and_is_audited_at_both_ends(
         (target.replace("box", "till"), target.replace("box", &fleet.site.address.to_string()));
     for (token, site, target, reason) in [
         ("anonymous", "shop", target, "the token needs forward"),
-        (REPAIR, "depot", target, "the token needs forward"),
-        (ROOT, "depot", target, "no site with this name"),
-        (ROOT, "shop", "box:8500", "an agent's ports are never forwarded"),
-        (ROOT, "shop", literal.as_str(), "not listed in fleet.forward"),
-        (ROOT, "shop", unknown_node.as_str(), "no node with this name"),
+        (REPAIR_TOKEN, "depot", target, "the token needs forward"),
+        (ROOT_TOKEN, "depot", target, "no site with this name"),
+        (ROOT_TOKEN, "shop", "box:8500", "an agent's ports are never forwarded"),
+        (ROOT_TOKEN, "shop", literal.as_str(), "not listed in fleet.forward"),
+        (ROOT_TOKEN, "shop", unknown_node.as_str(), "no node with this name"),
     ] {
         for agent in [&fleet.hub, &desk] {
-            let output = refusal(agent, token, site, target);
+            let output = assert_forward_fails(agent, token, site, target);
             assert!(output.contains(reason), "{site} {target}: {output}");
         }
     }
     for node in ["hub", "box"] {
         fleet.wait_for_event(node, "outcome", &json!("refused"));
     }
-    let from_site = refusal(&fleet.site, ROOT, "hub", "hub:22");
+    let from_site = assert_forward_fails(&fleet.site, ROOT_TOKEN, "hub", "hub:22");
     assert!(from_site.contains("no site with this name"), "{from_site}");
 }
 
 #[test]
-fn a_forwarded_connection_ends_at_its_time_limit_and_when_it_is_no_longer_permitted() {
+fn a_forwarded_connection_is_closed_at_its_time_limit_or_when_its_permission_is_revoked() {
     let fleet = Fleet::start();
 
-    // Without the command, only the agents can enforce the limit.
+    // Call the HTTP API directly instead of running `site forward`, so that only the agents can enforce the time limit.
     let mut client = TcpStream::connect((fleet.hub.address, 8500)).unwrap();
     client.set_read_timeout(Some(AGENT_TIMEOUT)).unwrap();
-    let path = format!("/v1/sites/forward/shop?address={}&time-limit=1s&token={REPAIR}", fleet.target);
+    let path = format!("/v1/sites/forward/shop?address={}&time-limit=1s&token={REPAIR_TOKEN}", fleet.target);
     write!(client, "PUT {path} HTTP/1.1\r\nHost: hub\r\nConnection: upgrade\r\nUpgrade: lictor-forward\r\n\r\n")
         .unwrap();
     let target = fleet.accept();
@@ -219,12 +225,12 @@ fn a_forwarded_connection_ends_at_its_time_limit_and_when_it_is_no_longer_permit
     forward.wait_for_exit();
     fleet.wait_for_event("hub", "outcome", &json!("revoked"));
 
-    run(&fleet.hub, &["acl", "token", "create", "-policy-name=repair", "-secret", REPAIR]);
+    run(&fleet.hub, &["acl", "token", "create", "-policy-name=repair", "-secret", REPAIR_TOKEN]);
     let (mut forward, target) = fleet.open_idle_connection(&["-stdio"]);
     write_config_file(fleet.directory.path(), "site.hcl", "fleet { forward = [] }");
     run(&fleet.site, &["reload"]);
     assert!(read_to_end(&target).is_empty());
     forward.wait_for_exit();
     fleet.wait_for_event("box", "outcome", &json!("revoked"));
-    assert!(refusal(&fleet.hub, ROOT, "shop", &fleet.target).contains("not listed"));
+    assert!(assert_forward_fails(&fleet.hub, ROOT_TOKEN, "shop", &fleet.target).contains("not listed"));
 }

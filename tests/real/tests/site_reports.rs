@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 const ROOT_TOKEN: &str = "5b0e6f0a-7c1d-4e55-9a77-0c2f1d8e3b41";
 
-/// The timeout for each wait. It allows for the delays between a few paced reports.
+/// The timeout for each wait. It is long enough for a few status reports, which a site sends with delays between them.
 const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(120);
 
 fn default_deny_acl_flag() -> String {
@@ -129,7 +129,7 @@ fn the_hub_answers_fleet_queries_using_the_status_reports_of_its_sites() {
 }
 
 #[test]
-fn a_client_agents_template_failure_reaches_the_hub_even_with_default_deny_acls() {
+fn template_failures_on_a_client_agent_reach_the_hub_despite_default_deny_acls() {
     let directory = tempfile::tempdir().unwrap();
     let hub = start_server(directory.path(), "hub", &[]);
     let mutual_tls = "-hcl=verify_incoming = true verify_outgoing = true verify_server_hostname = true";

@@ -28,7 +28,7 @@ fn set_udp_flow_timeout(host: &Host, seconds: u32) {
 }
 
 #[test]
-fn a_site_moves_to_tcp_if_its_firewall_forgets_udp_flows_between_keepalives() {
+fn a_site_switches_to_tcp_if_its_firewall_expires_udp_flows_between_keepalives() {
     let network = Network::with_hosts(2);
     network.block_inbound(1);
     set_udp_flow_timeout(network.host(1), 3);

@@ -229,7 +229,8 @@ fn a_wan_connection_survives_a_change_of_the_nat_address() {
 
     sites.network.set_nat_address(1, 211);
 
-    // An idle WAN connection sends a keepalive every 10 seconds.
+    // Allow only 5 seconds, so that recovery cannot depend on a keepalive. An idle WAN connection sends a keepalive
+    // every 10 seconds.
     poll_until(Duration::from_secs(5), "answer from behind the new address", || {
         (sites.reaches(0, 1) && sites.reaches(2, 1)).then_some(())
     });
@@ -253,7 +254,8 @@ fn a_spoke_reconnects_quickly_after_the_hub_restarts() {
     hub.kill();
 
     let hub = start();
-    // A connection that is merely silent would time out after 30 seconds.
+    // Allow only 20 seconds, so that reconnecting cannot depend on the old connection timing out. A silent connection
+    // times out after 30 seconds.
     poll_until(Duration::from_secs(20), "link after the restart", || {
         (request(hub.address, "GET", "/v1/kv/where?dc=spoke&raw", b"").text() == "spoke").then_some(())
     });
@@ -261,7 +263,7 @@ fn a_spoke_reconnects_quickly_after_the_hub_restarts() {
 }
 
 #[test]
-fn join_wan_reports_whether_it_connected() {
+fn the_join_wan_command_reports_success_or_failure() {
     let (one, other) = (start_datacenter("one", &[]), start_datacenter("other", &[]));
     let nobody = format!("{}:9", unique_address());
     let (succeeded, said) = one.run_cli(&["join", "-wan", &nobody]);

@@ -51,7 +51,7 @@ fn assert_within_baseline(name: &str, mut figure: impl FnMut() -> u64) {
     );
 }
 
-fn anonymous_kib(agent: &Agent) -> u64 {
+fn anonymous_memory_kib(agent: &Agent) -> u64 {
     let status = fs::read_to_string(format!("/proc/{}/status", agent.id())).expect("the agent runs");
     let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).expect("Linux counts anonymous memory");
     line.trim().trim_end_matches(" kB").parse().expect("it is a number")
@@ -66,7 +66,7 @@ fn base64_test_value() -> String {
 fn memory_usage_stays_within_the_baseline() {
     let mut agent = Agent::start_on_one_cpu(&["-dev", "-hcl=ports { grpc = -1 }"]);
     agent.wait_for_leadership();
-    assert_within_baseline("memory of an idle agent, KiB", || anonymous_kib(&agent));
+    assert_within_baseline("memory of an idle agent, KiB", || anonymous_memory_kib(&agent));
 
     let mut connection = Connection::open(agent.address).expect("the agent accepts connections");
     for first in (0..KEYS).step_by(TXN_OPS as usize) {
@@ -77,5 +77,5 @@ fn memory_usage_stays_within_the_baseline() {
         let answer = connection.request("PUT", "/v1/txn", body.as_bytes()).expect("the agent answers");
         assert_eq!(answer.status, 200, "{}", answer.text());
     }
-    assert_within_baseline("memory with 20 000 keys, KiB", || anonymous_kib(&agent));
+    assert_within_baseline("memory with 20 000 keys, KiB", || anonymous_memory_kib(&agent));
 }

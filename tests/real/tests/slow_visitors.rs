@@ -1,4 +1,5 @@
-//! Mesh connections that stall or pile up on a WAN connection block neither management nor each other.
+//! Mesh connections that stall or pile up on a WAN connection block neither management requests nor each other. A
+//! visitor is a client that opens such a mesh connection.
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
@@ -15,11 +16,13 @@ use serde_json::{Value, json};
 const SERVICE_PORT: u16 = 9000;
 const UPSTREAM_PORT: u16 = 9191;
 
-/// The requests of a visitor: for one byte, and for endless data.
-const PAGE: u8 = b'p';
-const VIDEO: u8 = b'v';
+/// The requests that a test client (a visitor) can send: `PAGE_REQUEST` returns one byte, and `VIDEO_REQUEST` returns
+/// endless data.
+const PAGE_REQUEST: u8 = b'p';
+const VIDEO_REQUEST: u8 = b'v';
 
-/// Enough visitors to fill a connection window of 4 MiB with stream windows of 256 KiB.
+/// The number of stalled client connections. Their stream windows of 256 KiB are enough to fill a connection window of
+/// 4 MiB.
 const STALLED_VISITORS: usize = 20;
 
 fn start(address: Ipv4Addr, more: &[&str]) -> Agent {
@@ -36,7 +39,8 @@ fn run(agent: &Agent, words: &[&str]) -> String {
     output.lines().next().unwrap_or_default().to_owned()
 }
 
-/// Starts a hub and the site `shop`. With `is_tcp`, the site knows only a port on which the hub does not accept UDP.
+/// Starts a hub and the site `shop`. If `is_tcp` is set, the hub advertises only a TCP port, so the site cannot use
+/// UDP.
 fn start_hub_and_site(is_tcp: bool, site_arguments: &[&str]) -> (Agent, Agent) {
     let (address, port) = (unique_address(), if is_tcp { 8443 } else { 8302 });
     let wan = format!(r#"-hcl=wan {{ addresses = ["{address}:{port}"] extra_tcp_port = 8443 }}"#);
@@ -51,8 +55,8 @@ fn start_hub_and_site(is_tcp: bool, site_arguments: &[&str]) -> (Agent, Agent) {
     (hub, site)
 }
 
-/// Runs the service `camera` at `server`, and an upstream for it at `client`. The result gets a message for each video
-/// that can no longer be sent.
+/// Runs the service `camera` on `server`, and an upstream for that service on `client`. The returned channel receives a
+/// message whenever the camera can no longer write to a video stream.
 fn start_camera(server: &Agent, datacenter: &str, client: &Agent) -> mpsc::Receiver<()> {
     start_camera_with_upstream(server, json!({"Datacenter": datacenter}), client)
 }
@@ -87,7 +91,7 @@ fn serve_visitor(mut stream: TcpStream, stalled_tx: &mpsc::Sender<()>) {
     stream.set_write_timeout(Some(Duration::from_secs(1))).expect("the timeout is not zero");
     let mut wanted = [0];
     while stream.read_exact(&mut wanted).is_ok() && stream.write_all(&wanted).is_ok() {
-        if wanted == [VIDEO] {
+        if wanted == [VIDEO_REQUEST] {
             while stream.write_all(&[0; 1 << 16]).is_ok() {}
             let _ = stalled_tx.send(());
         }
@@ -95,7 +99,7 @@ fn serve_visitor(mut stream: TcpStream, stalled_tx: &mpsc::Sender<()>) {
 }
 
 /// Connects to the camera, and returns the connection if the first byte of the response arrives.
-fn visit(client: &Agent, wanted: u8) -> Option<TcpStream> {
+fn request_from_camera(client: &Agent, wanted: u8) -> Option<TcpStream> {
     let mut stream = TcpStream::connect((client.address, UPSTREAM_PORT)).ok()?;
     stream.set_read_timeout(Some(AGENT_TIMEOUT)).ok()?;
     stream.write_all(&[wanted]).ok()?;
@@ -108,21 +112,23 @@ fn assert_requests_pass_in_both_directions(hub: &Agent, site: &Agent) {
     assert_eq!(request(site.address, "GET", "/v1/catalog/nodes?dc=hub", b"").status, 200);
 }
 
-/// Stalls visitors at `client`, and then checks everything else on the connection.
+/// Opens mesh connections through `client` and stops reading from them. Then asserts that other traffic still passes
+/// over the WAN connection.
 fn assert_stalled_visitors_block_nothing(client: &Agent, stalls: &mpsc::Receiver<()>, assert_requests_pass: impl Fn()) {
-    poll_until(AGENT_TIMEOUT, "the page", || visit(client, PAGE));
-    let mut visitors: Vec<_> = (0..STALLED_VISITORS).map(|_| visit(client, VIDEO).expect("a video starts")).collect();
+    poll_until(AGENT_TIMEOUT, "the page", || request_from_camera(client, PAGE_REQUEST));
+    let mut visitors: Vec<_> =
+        (0..STALLED_VISITORS).map(|_| request_from_camera(client, VIDEO_REQUEST).expect("a video starts")).collect();
     for _ in &visitors {
         stalls.recv_timeout(AGENT_TIMEOUT).expect("each video stalls");
     }
 
-    assert!(visit(client, PAGE).is_some(), "a new visitor gets the page");
+    assert!(request_from_camera(client, PAGE_REQUEST).is_some(), "a new visitor gets the page");
     assert_requests_pass();
     visitors[0].read_exact(&mut vec![0; 1 << 20]).expect("a stalled visitor can continue");
 }
 
 #[test]
-fn stalled_visitors_of_a_site_block_nothing_else_over_quic() {
+fn stalled_mesh_connections_to_a_site_do_not_block_other_traffic_over_quic() {
     let (hub, site) = start_hub_and_site(false, &[]);
     assert_stalled_visitors_block_nothing(&hub, &start_camera(&site, "shop", &hub), || {
         assert_requests_pass_in_both_directions(&hub, &site)
@@ -130,7 +136,7 @@ fn stalled_visitors_of_a_site_block_nothing_else_over_quic() {
 }
 
 #[test]
-fn stalled_visitors_of_a_hub_block_nothing_else_over_tcp() {
+fn stalled_mesh_connections_to_a_hub_do_not_block_other_traffic_over_tcp() {
     let (hub, site) = start_hub_and_site(true, &[]);
     assert_stalled_visitors_block_nothing(&site, &start_camera(&hub, "hub", &site), || {
         assert_requests_pass_in_both_directions(&hub, &site)
@@ -141,20 +147,21 @@ fn stalled_visitors_of_a_hub_block_nothing_else_over_tcp() {
 fn a_site_at_its_limit_of_mesh_connections_can_still_send_requests() {
     let (hub, site) = start_hub_and_site(false, &[]);
     let _stalls = start_camera(&hub, "hub", &site);
-    let _first = poll_until(AGENT_TIMEOUT, "the page", || visit(&site, PAGE));
-    let _others: Vec<_> = (1..256).map(|_| visit(&site, PAGE).expect("a connection within the limit")).collect();
+    let _first = poll_until(AGENT_TIMEOUT, "the page", || request_from_camera(&site, PAGE_REQUEST));
+    let _others: Vec<_> =
+        (1..256).map(|_| request_from_camera(&site, PAGE_REQUEST).expect("a connection within the limit")).collect();
 
     assert_requests_pass_in_both_directions(&hub, &site);
 }
 
 #[test]
-fn visitors_do_not_use_up_the_read_rate_of_management_requests() {
+fn mesh_connections_do_not_count_against_the_read_rate_limit() {
     let limits = r#"-hcl=limits { request_limits { mode = "enforcing" read_rate = 3 } }"#;
     let (hub, site) = start_hub_and_site(false, &[limits]);
     let _stalls = start_camera(&site, "shop", &hub);
-    poll_until(AGENT_TIMEOUT, "the page", || visit(&hub, PAGE));
+    poll_until(AGENT_TIMEOUT, "the page", || request_from_camera(&hub, PAGE_REQUEST));
     for _ in 0..100 {
-        visit(&hub, PAGE);
+        request_from_camera(&hub, PAGE_REQUEST);
     }
 
     for _ in 0..10 {
@@ -163,7 +170,7 @@ fn visitors_do_not_use_up_the_read_rate_of_management_requests() {
 }
 
 #[test]
-fn stalled_visitors_of_a_federated_datacenter_block_nothing_else() {
+fn stalled_mesh_connections_to_a_federated_datacenter_do_not_block_other_traffic() {
     let hub = start(unique_address(), &["-datacenter=hub"]);
     let shop = start(unique_address(), &["-datacenter=shop", "-retry-join-wan", &run(&hub, &["invite", "-wan"])]);
     poll_until(AGENT_TIMEOUT, "the federation", || {
@@ -174,7 +181,7 @@ fn stalled_visitors_of_a_federated_datacenter_block_nothing_else() {
 }
 
 #[test]
-fn stalled_visitors_of_a_peer_block_nothing_else() {
+fn stalled_mesh_connections_to_a_peer_do_not_block_other_traffic() {
     let (west, east) = (start(unique_address(), &[]), start(unique_address(), &[]));
     let token = run(&west, &["peering", "generate-token", "-name=east"]);
     run(&east, &["peering", "establish", "-name=west", "-peering-token", &token]);

@@ -6,7 +6,7 @@ use std::process::Command;
 use real::tools::expect_success;
 
 #[test]
-fn custom_memory_functions_match_the_system_ones() {
+fn the_custom_memory_copy_and_compare_functions_behave_like_the_system_functions() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let program = folder.path().join("memory_test");
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../cross/memory_test.c");

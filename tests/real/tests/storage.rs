@@ -104,14 +104,15 @@ fn a_server_without_a_quorum_serves_no_outdated_state() {
     poll_until(AGENT_TIMEOUT, "rejection of the token", || (status(&with_token) == 403).then_some(()));
     servers.into_iter().for_each(Agent::kill);
 
-    // The commit index of the last write may or may not have reached the disk.
+    // The assertions accept two outcomes, because the commit index of the last write may or may not have reached the
+    // disk.
     let server = start(0);
     assert!(matches!(status(&with_token), 403 | 500));
     let health = request(address, "GET", "/v1/health/service/db?stale", b"");
     assert!(health.status == 500 || health.text().contains("127.0.0.8"), "{}", health.text());
     assert!(["SERVFAIL", "127.0.0.8"].iter().any(|text| dig(address).contains(text)));
 
-    // While the server waits for a repair, its state is empty.
+    // Delete the journal, so that the server has to wait for a repair. Its state is empty during that wait.
     server.kill();
     fs::remove_file(root.join("0/raft/journal")).unwrap();
     let _server = start(0);
@@ -124,7 +125,7 @@ fn a_server_without_a_quorum_serves_no_outdated_state() {
 }
 
 #[test]
-fn an_empty_server_accepts_a_join_request_but_serves_no_reads_until_it_catches_up() {
+fn an_empty_server_can_join_but_serves_no_reads_until_it_catches_up() {
     let directory = tempfile::tempdir().unwrap();
     let (root, [first, new]) = (directory.path(), [(); 2].map(|()| unique_address()));
     let settings = "server = true\nacl { enabled = true, default_policy = \"allow\" }";

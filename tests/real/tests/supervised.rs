@@ -28,7 +28,7 @@ fn monotonic_us() -> i64 {
 }
 
 #[test]
-fn the_agent_sends_ready_watchdog_reloading_and_stopping_notifications() {
+fn the_agent_sends_lifecycle_and_watchdog_notifications_to_the_service_manager() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let socket = folder.path().join("notify");
     let manager = UnixDatagram::bind(&socket).expect("a free name");
@@ -77,7 +77,7 @@ fn an_agent_at_its_memory_limit_serves_only_status_endpoints() {
 fn a_server_at_its_memory_limit_accepts_writes_again_after_data_is_deleted() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let data = format!("-data-dir={}", folder.path().display());
-    // The pages of a debug binary alone count for more than 60 MiB.
+    // The limit has to be high, because the pages of a debug binary alone use more than 60 MiB.
     let limit = "-hcl=limits { memory = \"256MiB\" }";
     let mut agent = Agent::start(Binary::Lictor, &["-server", "-bootstrap", "-profile=edge", &data, limit]);
     agent.wait_for_leadership();

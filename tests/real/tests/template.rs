@@ -73,7 +73,7 @@ impl Drop for RunningCommand {
     }
 }
 
-fn wait_for(file: &Path, text: &str) {
+fn wait_for_file_content(file: &Path, text: &str) {
     poll_until(AGENT_TIMEOUT, &format!("{text:?} in {}", file.display()), || {
         fs::read_to_string(file).is_ok_and(|found| found == text).then_some(())
     });
@@ -95,18 +95,18 @@ fn a_key_change_rerenders_the_file_and_runs_the_command() {
     write_config_file(folder, "config.hcl", &config);
     let mut running =
         RunningCommand::start(template_command(folder, Ipv4Addr::UNSPECIFIED, &["-config", "config.hcl"]));
-    wait_for(&folder.join("app/settings.py"), "GREETING = 'Hello World'");
-    wait_for(&folder.join("log"), "changed\n");
+    wait_for_file_content(&folder.join("app/settings.py"), "GREETING = 'Hello World'");
+    wait_for_file_content(&folder.join("log"), "changed\n");
     put(agent.address, "/v1/kv/other", "x");
     put(agent.address, "/v1/kv/python-web-service/greeting", "Moin");
-    wait_for(&folder.join("app/settings.py"), "GREETING = 'Moin'");
-    wait_for(&folder.join("log"), "changed\nchanged\n");
+    wait_for_file_content(&folder.join("app/settings.py"), "GREETING = 'Moin'");
+    wait_for_file_content(&folder.join("log"), "changed\nchanged\n");
     let more = "template {\n  contents = \"x\"\n  destination = \"second\"\n}\n";
     write_config_file(folder, "config.hcl", &(config.replace("echo changed", "echo new") + more));
     running.signal(Signal::HUP);
-    wait_for(&folder.join("second"), "x");
+    wait_for_file_content(&folder.join("second"), "x");
     put(agent.address, "/v1/kv/python-web-service/greeting", "Hej");
-    wait_for(&folder.join("log"), "changed\nchanged\nnew\n");
+    wait_for_file_content(&folder.join("log"), "changed\nchanged\nnew\n");
     running.signal(Signal::INT);
     assert_eq!(running.wait_for_exit_code(), Some(12), "as consul-template says that it was interrupted");
 }
@@ -173,7 +173,7 @@ fn rendering_against_lictor_and_consul_gives_the_same_files() {
 }
 
 #[test]
-fn exec_starts_the_child_after_rendering_and_signals_it_on_changes() {
+fn exec_mode_starts_the_child_after_rendering_and_signals_the_child_on_each_change() {
     let (agent, folder) = (start_agent(Binary::Lictor), tempfile::tempdir().expect("a temporary folder"));
     let folder = folder.path();
     write_config_file(folder, "port.ctmpl", "{{ key \"port\" }}");
@@ -181,15 +181,15 @@ fn exec_starts_the_child_after_rendering_and_signals_it_on_changes() {
     let words = ["-template", "port.ctmpl:port", "-exec", program, "-exec-reload-signal=SIGUSR1"];
     let mut running = RunningCommand::start(template_command(folder, agent.address, &words));
     put(agent.address, "/v1/kv/port", "1");
-    wait_for(&folder.join("log"), "1\n");
+    wait_for_file_content(&folder.join("log"), "1\n");
     put(agent.address, "/v1/kv/port", "2");
-    wait_for(&folder.join("log"), "1\n2\n");
+    wait_for_file_content(&folder.join("log"), "1\n2\n");
     running.signal(Signal::TERM);
     assert_eq!(running.wait_for_exit_code(), Some(7), "the program's own code");
 }
 
 #[test]
-fn errors_name_the_file_and_line_and_other_templates_keep_rendering() {
+fn a_template_error_includes_the_file_and_line_and_does_not_stop_other_templates() {
     let (agent, folder) = (start_agent(Binary::Lictor), tempfile::tempdir().expect("a temporary folder"));
     let folder = folder.path();
     let run = |words: &[&str]| {
@@ -240,7 +240,7 @@ fn errors_name_the_file_and_line_and_other_templates_keep_rendering() {
         agent.address,
         &["-template-error-fatal=false", "-template", "late.ctmpl:late", "-template", "good.ctmpl:fine"],
     ));
-    wait_for(&folder.join("fine"), "good\r\n");
+    wait_for_file_content(&folder.join("fine"), "good\r\n");
     assert!(!folder.join("late").exists());
     drop(running);
     let left: Vec<_> = fs::read_dir(folder).expect("it is there").flatten().map(|entry| entry.file_name()).collect();

@@ -35,7 +35,7 @@ fn register_web_instance(root: &Api, number: usize, status: &str) {
 
 fn read_metric(root: &Api, series: &str) -> u64 {
     let text = root.call("GET agent/metrics?format=prometheus").text();
-    // The names of gauges include the host name.
+    // Match on the suffix, because gauge names include the host name.
     let mut samples = text.lines().filter_map(|line| line.split_once(' '));
     let value = samples.find(|(name, _)| name.ends_with(&format!("_{series}")));
     value.map_or(0, |(_, value)| value.parse().expect("a whole number"))
@@ -103,7 +103,7 @@ fn watchers_on_a_client_agent_share_one_incremental_update_from_the_server() {
 }
 
 #[test]
-fn a_view_follows_an_index_that_other_services_advance_without_waking_its_watchers() {
+fn a_view_advances_its_index_without_waking_watchers_when_another_service_changes() {
     let directory = tempfile::tempdir().unwrap();
     let (_agents, [root, local]) = start_server_and_client(directory.path());
     register_web_instance(&root, 1, "passing");
@@ -127,7 +127,7 @@ fn a_view_follows_an_index_that_other_services_advance_without_waking_its_watche
 }
 
 #[test]
-fn a_cached_view_reflects_changes_to_its_tokens_permissions() {
+fn a_cached_view_is_updated_when_the_permissions_of_its_token_change() {
     let directory = tempfile::tempdir().unwrap();
     let ([server, client], [root, _]) = start_server_and_client(directory.path());
     (0..3).for_each(|number| register_web_instance(&root, number, "passing"));
@@ -217,11 +217,12 @@ fn cache_control_applies_to_prepared_queries() {
 }
 
 #[test]
-fn identical_blocking_queries_share_a_request_but_keep_their_own_wait_times() {
+fn identical_blocking_queries_share_one_server_request_but_time_out_independently() {
     let directory = tempfile::tempdir().unwrap();
     let (_agents, [root, local]) = start_server_and_client(directory.path());
     let denied = Api { address: local.address, ..root.create_token_with_policy("denied", READ_ALL_RULES) };
-    // Only watchers that arrive before the change can share a request. Retry until enough watchers arrive in time.
+    // Watchers can share a server request only if they arrive before the key changes. Retry until enough watchers
+    // arrive in time.
     eventually("a shared response", || {
         root.call_ok("PUT kv/a old");
         let before = root.call("GET kv/a?raw");
@@ -298,7 +299,7 @@ fn a_sites_subscription_is_limited_by_the_site_policy_and_the_local_token() {
 }
 
 #[test]
-fn a_cached_response_reports_its_age_when_its_server_has_no_leader() {
+fn a_cached_response_reports_its_age_while_the_cluster_has_no_leader() {
     let (directory, addresses) = (tempfile::tempdir().unwrap(), [unique_address(), unique_address()]);
     let start = |name, address, flags: &[&str]| Agent::start_member(directory.path(), name, address, &addresses, flags);
     let flags = ["-server", "-bootstrap-expect=2", r#"-hcl=performance { rpc_hold_timeout = "1s" }"#];

@@ -1,5 +1,5 @@
-//! WAN-federated datacenters through removal, conversion to a site, duplicate names, moves, wrong clocks and restarts
-//! without an uplink.
+//! Tests of WAN federation that cover removing a datacenter, converting a datacenter to a site, duplicate names,
+//! address changes, wrong clocks and restarts without an uplink.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -97,7 +97,7 @@ fn stop(agent: Agent) {
 }
 
 #[test]
-fn a_removed_datacenter_stays_out_until_it_is_invited_again() {
+fn a_removed_datacenter_cannot_rejoin_until_it_is_invited_again() {
     let hosts = ["hub", "east", "west"].map(Host::new);
     let hub = hosts[0].start(&[]);
     let (mut east, west) = (hosts[1].join(&hub), hosts[2].join(&hub));
@@ -172,7 +172,7 @@ fn a_duplicate_or_removed_datacenter_cannot_join_even_if_it_shares_the_hubs_ca()
 }
 
 #[test]
-fn a_datacenter_converted_to_a_site_leaves_the_wan_pool_and_keeps_its_name() {
+fn a_datacenter_leaves_the_wan_pool_but_keeps_its_name_when_it_becomes_a_site() {
     let hosts = ["hub", "east", "west", "east"].map(Host::new);
     let hub = hosts[0].start(&[]);
     let (east, west) = (hosts[1].join(&hub), hosts[2].join(&hub));
@@ -336,7 +336,7 @@ fn a_server_that_already_has_a_cluster_rejects_an_invitation_to_another_cluster(
         let (code, output) = agent.wait();
         assert!(code == 1 && output.contains("this server has its own cluster"), "{output}");
     }
-    // The invitation is still unused.
+    // The rejected attempts did not use up the invitation, so this join succeeds.
     hosts[2].spawn(&words).wait_for_line("agent running!");
 }
 

@@ -157,10 +157,10 @@ fn a_keyprefix_watch_passes_the_full_key_list_to_its_handler_on_every_change() {
 }
 
 #[test]
-fn watch_prints_once_without_a_handler_and_exits_when_a_handler_fails() {
+fn the_watch_command_prints_one_result_without_a_handler_and_exits_if_a_handler_fails() {
     let mut agent = Agent::start(Binary::Lictor, &["-dev"]);
     agent.wait_for_leadership();
-    // The leader registers its service in the catalog only after logging its leadership.
+    // Wait for the `consul` service, because the leader registers it in the catalog only after logging its leadership.
     get_until(agent.address, "/v1/health/service/consul", |found| found[0].is_object());
     let printed = watch_command(agent.address, &["-type=services"]).output().expect("the binary can be started");
     assert_eq!(String::from_utf8_lossy(&printed.stdout), "{\n    \"consul\": []\n}\n");
@@ -217,7 +217,7 @@ fn a_blocking_query_returns_at_once_if_its_index_predates_a_data_loss() {
 }
 
 #[test]
-fn watch_without_a_handler_retries_after_errors() {
+fn the_watch_command_retries_after_an_error_even_without_a_handler() {
     let agent = start_agent();
     let words = ["-type=nodes", "-datacenter=dc9"];
     let (mut following, mut output, mut errors) = RunningCommand::start(watch_command(agent.address, &words));
@@ -275,7 +275,7 @@ fn monitor_exits_cleanly_on_sigint_and_sigterm() {
 }
 
 #[test]
-fn watches_in_the_agent_config_call_their_script_and_http_handlers() {
+fn the_agent_invokes_both_script_handlers_and_http_handlers_for_configured_watches() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let url = format!("http://{}/news", listener.local_addr().expect("it is bound"));

@@ -1,8 +1,8 @@
-//! Shortly after an agent can reach a leader, the catalog equals the agent's local state.
+//! Verifies that the catalog matches an agent's local state shortly after the agent is able to reach a leader.
 //!
-//! Each episode switches hosts off, cuts them off, and changes configuration files, registrations and the catalog in a
-//! random order. All hosts then return. The agents have no certificates, so with ACLs, a client agent sees its own
-//! records only with its token.
+//! Each episode powers off hosts, partitions them, and changes configuration files, registrations and the catalog, all
+//! in random order. Then all hosts come back. The agents have no certificates, so when ACLs are enabled, a client agent
+//! needs its token to see its own catalog records.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -24,14 +24,17 @@ use crate::federation::host::{Address, Host};
 use crate::outside::SimRandom;
 use crate::world::Report;
 
-/// The time limit for the catalog to match. It covers the retry of a failed sync, but not the periodic full sync.
+/// The time limit for the catalog to match the local state. It is long enough for the retry of a failed sync, but too
+/// short for the periodic full sync.
 const CONVERGENCE_TIME_LIMIT: Duration = Duration::from_secs(40);
 
-/// The time limit after the start of a client agent in a healthy cluster. Only the agent's first sync can meet it.
+/// The time limit for the catalog to match after a client agent starts in a healthy cluster. It is so short that the
+/// agent's first sync has to succeed.
 const FIRST_SYNC_TIME_LIMIT: Duration = Duration::from_secs(1);
 
-/// The time limit for a failed service to leave the catalog after ACLs denied the update of its check.
-const WITHDRAWAL_TIME_LIMIT: Duration = Duration::from_secs(5);
+/// The time limit for a failed service to disappear from the catalog when ACLs prevent the agent from updating the
+/// service's check.
+const SERVICE_REMOVAL_TIME_LIMIT: Duration = Duration::from_secs(5);
 
 /// A network whose delays span several simulation steps, so that concurrent requests finish in any order.
 const UNEVEN_NETWORK: NetworkConditions = NetworkConditions { delay_us_max: 40_000, ..NetworkConditions::RELIABLE };
@@ -46,7 +49,7 @@ const CLIENTS: [Node; 2] = [Node::Client(0), Node::Client(1)];
 /// A planted bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
-    /// Client agents compare with a catalog from which ACLs have removed all services.
+    /// Client agents compare their local state with a catalog response from which ACLs have filtered out all services.
     HiddenServices,
 }
 
@@ -80,14 +83,15 @@ struct Datacenter {
     hosts: Vec<Host<Node>>,
 }
 
-/// Runs one seed. Odd seeds have three servers instead of one, and every fifth seed has no ACLs. Call outside a runtime.
+/// Runs one seed. Odd seeds have three servers instead of one, and every fifth seed has no ACLs. Call outside a
+/// runtime.
 pub fn run(seed: u64, bug: Option<Bug>) -> Report {
     let (ground, random, users) = driver::create_environment(seed);
     let servers = (0..if seed.is_multiple_of(2) { 1 } else { 3 }).map(Node::Server).collect();
     let mut world = Datacenter { ground, random, users, servers, hosts: Vec::new() };
     let has_acls = seed % 5 != 4;
     let verdict = world.install(has_acls, bug).and_then(|()| {
-        CLIENTS.into_iter().try_for_each(|client| world.restart_with_other_files(client))?;
+        CLIENTS.into_iter().try_for_each(|client| world.restart_with_edited_files(client))?;
         world.ground.net.set_conditions(UNEVEN_NETWORK);
         (0..EPISODES).try_for_each(|_| world.play_episode())?;
         if has_acls { world.fail_service_whose_token_is_deleted() } else { Ok(()) }
@@ -121,7 +125,7 @@ impl Datacenter {
         self.recover()
     }
 
-    fn restart_with_other_files(&mut self, client: Node) -> Result<(), String> {
+    fn restart_with_edited_files(&mut self, client: Node) -> Result<(), String> {
         self.switch_off_and_edit_files(client);
         self.boot(client);
         self.run_for(FIRST_SYNC_TIME_LIMIT)?;
@@ -136,7 +140,8 @@ impl Datacenter {
         self.recover()
     }
 
-    /// A service that fails without a valid token must leave the catalog, and return with a new token.
+    /// Deletes a service's token and then fails the service's check. The service must disappear from the catalog, and
+    /// must reappear when it is registered with a new token.
     fn fail_service_whose_token_is_deleted(&mut self) -> Result<(), String> {
         let (server, node) = (Node::Server(0), self.shuffled(self.nodes())[0]);
         let identities = json!([{"ServiceName": "till"}]);
@@ -148,7 +153,7 @@ impl Datacenter {
         self.wait_for_matching_catalog(CONVERGENCE_TIME_LIMIT)?;
         self.request(server, ROOT_TOKEN, &format!("DELETE acl/token/{SERVICE_TOKEN_ACCESSOR}"), "")?;
         self.request(node, ROOT_TOKEN, "PUT agent/check/fail/service:till", "")?;
-        self.run_for(WITHDRAWAL_TIME_LIMIT)?;
+        self.run_for(SERVICE_REMOVAL_TIME_LIMIT)?;
         let mut stores = self.hosts.iter().filter_map(|host| host.life.as_ref()?.store());
         if stores
             .any(|store| store.read(|state| CatalogNodeRecords::of(state, &node.name()).services.contains_key("till")))
@@ -182,7 +187,7 @@ impl Datacenter {
         Ok(())
     }
 
-    /// Waits for a time that is either shorter or longer than gossip needs to detect a failure.
+    /// Waits for a random time, which may be shorter or longer than the time that gossip needs to detect a failure.
     fn pause(&mut self) -> Result<(), String> {
         let limit_ms = if self.random.below(3) == 0 { 12_000 } else { 300 };
         self.run_for(Duration::from_millis(self.random.below(limit_ms)))
@@ -246,7 +251,7 @@ impl Datacenter {
         Ok(())
     }
 
-    /// Describes how some server's catalog differs from the local state of a running host.
+    /// Compares the local state of a running host with each server's catalog, and describes the first difference.
     fn difference_from_catalog(&self, host: &Host<Node>) -> Option<String> {
         let view = host.life.as_ref().and_then(|life| life.with_agent(|agent| agent.local().view()));
         let view = view.expect("every agent has started");

@@ -56,7 +56,8 @@ impl Client {
     /// Sends a request and returns the response.
     ///
     /// # Errors
-    /// The connection was refused (nothing happened) or broke (anything may have happened).
+    /// Fails if the connection is refused or breaks. After a refusal, the request had no effect. After a broken
+    /// connection, its outcome is unknown.
     pub async fn request(&mut self, method: &str, path: &str, body: impl Into<Bytes>) -> io::Result<Response> {
         let body = body.into();
         self.trace.note(format_args!("{} > {method} {path} {}", self.name, String::from_utf8_lossy(&body)));

@@ -58,7 +58,7 @@ struct Inner {
     lies: bool,
     outage: Option<Outage>,
     open: Option<Arc<SimDisk>>,
-    /// The last known data of proxies and DNS, by file name.
+    /// The files in which proxies and DNS cache their last known data, by file name.
     files: BTreeMap<String, Vec<u8>>,
     /// Whether changes to `files` are acknowledged but never flushed, which is an injected bug.
     drops_file_changes: bool,
@@ -79,7 +79,7 @@ impl SimDisks {
         SimDisks { random, inner: Arc::new(Mutex::new(inner)) }
     }
 
-    /// Replaces the contents with the flushed writes of another disk.
+    /// Replaces this disk's contents with the flushed writes and the cache files of `original`.
     pub fn copy_from(&self, original: &SimDisks) {
         let durable = original.inner().durable.clone();
         self.inner().durable = durable;
@@ -102,12 +102,12 @@ impl SimDisks {
         self.inner().lies = true;
     }
 
-    /// Makes later changes to the last known data of proxies and DNS miss the disk.
+    /// Injects a bug: later changes to the cache files of proxies and DNS are acknowledged but never stored.
     pub fn stop_syncing_files(&self) {
         self.inner().drops_file_changes = true;
     }
 
-    /// Removes the last known data of proxies and DNS.
+    /// Removes the files in which proxies and DNS cache their last known data.
     pub fn erase_files(&self) {
         self.inner().files.clear();
     }
@@ -277,7 +277,7 @@ impl Disk for SimDisk {
             if matches!(op, Op::SnapshotChunk { .. } | Op::Snapshot { .. }) && !self.check_writable() {
                 return done.complete(Err(io::ErrorKind::StorageFull.into()));
             }
-            // The simulated disk has no format.
+            // Acknowledge `Op::Format` without doing anything, because the simulated disk has no storage format.
             if matches!(op, Op::Format(_)) {
                 return done.complete(Ok(()));
             }

@@ -27,11 +27,11 @@ const FIRST_SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 pub enum ServiceToken {
     /// The token in `acl.tokens.initial_management`.
     InitialManagement,
-    /// A planted bug: a token that the sync does not wait for.
+    /// A planted bug: an unknown token, which the sync does not wait for.
     Unknown,
 }
 
-/// Starts the server, and requires that its service reaches the catalog without being rejected first.
+/// Starts the server, and checks that its service reaches the catalog without any ACL rejection.
 pub fn run(seed: u64, token: ServiceToken) -> Report {
     let (ground, _, users) = driver::create_environment(seed);
     let mut hosts = [Host::with_config(SERVER, configuration(token), seed, &ground)];

@@ -152,7 +152,8 @@ impl SimNetwork {
                 break;
             }
         }
-        // The remote end may be gone already. The remote end sees EOF whether or not the shutdown succeeds.
+        // Ignore errors, because the remote end may already be closed. The remote end sees EOF whether or not the
+        // shutdown succeeds.
         let _ = to.shutdown().await;
     }
 
@@ -224,7 +225,7 @@ impl Datagrams for SimDatagrams {
                 tokio::time::sleep(network.random_delay()).await;
                 let socket = network.inner().sockets.get(&to).cloned();
                 if let Some(socket) = socket {
-                    // A full socket drops the datagram, as a kernel does.
+                    // Drop the datagram if the socket's receive queue is full, as a kernel does.
                     let _ = socket.try_send((bytes, from));
                 }
             });

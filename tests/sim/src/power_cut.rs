@@ -1,7 +1,7 @@
 //! All nodes of a site lose power, and return in any order, with or without a quorum and an uplink.
 //!
-//! The site has three servers and two client agents. One server and both client agents each run a service that calls all
-//! three services through the mesh. Just before each power cut, an intention denies one of these calls.
+//! The site has three servers and two client agents. One server and both client agents each run a service that calls
+//! all three services through the mesh. Just before each power cut, an intention denies one of these calls.
 
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
@@ -30,7 +30,7 @@ use crate::outside::SimRandom;
 use crate::trace::Trace;
 use crate::world::Report;
 
-/// The time after the start of its nodes in which an allowed call must succeed.
+/// The time limit for an allowed call to succeed after both the calling node and the called node have started.
 const START_TIME_LIMIT: Duration = Duration::from_secs(5);
 
 /// The time limit for a change to reach the proxies while all nodes run.
@@ -109,7 +109,8 @@ struct Site {
     bug: Option<Bug>,
 }
 
-/// Runs one seed, with one power cut after which a quorum returns and one after which none does. Call outside a runtime.
+/// Runs one seed with two power cuts. After one of the cuts, a quorum of servers comes back; after the other cut, too
+/// few servers come back for a quorum. Call outside a runtime.
 pub fn run(seed: u64, bug: Option<Bug>) -> Report {
     let (ground, random, users) = driver::create_environment(seed);
     let (hosts, running) = Default::default();
@@ -193,7 +194,8 @@ impl Site {
         self.check_calls_for(3 * START_TIME_LIMIT)
     }
 
-    /// Allows the denied call again, and denies a random one. Returns as soon as a proxy has rejected that call.
+    /// Allows the previously denied call again, and then denies a random call. Returns as soon as a proxy has rejected
+    /// the newly denied call.
     fn deny_another_call(&mut self) -> Result<Call, String> {
         if let Some(call) = self.denied.take() {
             self.write_intentions(call.to)?;
@@ -208,7 +210,8 @@ impl Site {
         self.wait_for_expected_statuses(&[call]).map(|()| call)
     }
 
-    /// Switches off `first` at once, and then the other nodes. Some may last long enough to see the failures.
+    /// Switches off `first` immediately, and then the other nodes. Some nodes may keep running long enough to notice
+    /// that others have failed.
     fn cut_power_of_site(&mut self, first: Node) -> Result<(), String> {
         let delay_ms_max = if self.random.below(4) == 0 { 100 } else { 12_000 };
         for node in [vec![first], self.shuffled(SERVERS.into_iter().chain(CLIENTS))].concat() {
@@ -265,9 +268,10 @@ impl Site {
     fn check_calls_for(&mut self, time: Duration) -> Result<(), String> {
         let end_us = self.ground.clock.deadline_us(time);
         while self.ground.clock.elapsed_us() < end_us {
-            let calls: Vec<Call> = all_calls().into_iter().filter(|call| self.started_us(*call).is_some()).collect();
+            let calls: Vec<Call> =
+                all_calls().into_iter().filter(|call| self.both_running_since_us(*call).is_some()).collect();
             for (call, status, ended_us) in self.send(&calls)? {
-                let uptime = Duration::from_micros(ended_us - self.started_us(call).unwrap_or_default());
+                let uptime = Duration::from_micros(ended_us - self.both_running_since_us(call).unwrap_or_default());
                 if self.denied == Some(call) && status == Some(200) {
                     return Err(format!("denial: {call:?} succeeds after a power cut"));
                 }
@@ -282,13 +286,18 @@ impl Site {
         Ok(())
     }
 
-    /// The time since which both nodes of a call are running.
-    fn started_us(&self, call: Call) -> Option<u64> {
-        let of = |node| self.running.iter().find(|(other, _)| *other == node).map(|(_, started_us)| *started_us);
+    /// The time at which the later of a call's two nodes started, or `None` if either node is off.
+    fn both_running_since_us(&self, call: Call) -> Option<u64> {
+        let of = |node| {
+            self.running
+                .iter()
+                .find(|(other, _)| *other == node)
+                .map(|(_, both_running_since_us)| *both_running_since_us)
+        };
         Some(of(call.from)?.max(of(call.to)?))
     }
 
-    /// Sends calls concurrently. Returns each call with its status and the time of its end.
+    /// Sends calls concurrently. Returns each call with its status and its completion time.
     fn send(&mut self, calls: &[Call]) -> Result<Vec<(Call, Option<u16>, u64)>, String> {
         let network = Arc::new(HostNetwork { net: self.ground.net.clone(), host: CLIENT_IP.into() });
         let trace = Trace::with_clock(&self.ground.clock);

@@ -52,13 +52,13 @@ impl Seeds {
         });
     }
 
-    /// Runs a test for each seed, until the test panics for a seed.
+    /// Runs `test` once for each seed, and stops at the first panic.
     ///
     /// # Panics
     /// The test panics, or an environment variable has an invalid value.
     pub fn for_each(self, test: impl Fn(u64) + Sync) {
         log::init_logging();
-        let (seeds, threads) = self.select();
+        let (seeds, threads) = self.range_and_thread_count();
         let (next, has_failed) = (AtomicU64::new(seeds.start), AtomicBool::new(false));
         let name = thread::current().name().unwrap_or_default().to_owned();
         let work = || {
@@ -82,7 +82,7 @@ impl Seeds {
 
     /// Returns the seeds, and the number of threads that run them. An ordinary run uses one thread and leaves the other
     /// cores to other tests.
-    fn select(self) -> (Range<u64>, usize) {
+    fn range_and_thread_count(self) -> (Range<u64>, usize) {
         let cores = thread::available_parallelism().map_or(1, NonZero::get);
         match (requested_seeds(), env::var("SIM_SEEDS").unwrap_or_default().as_str()) {
             (Some(seeds), _) => (seeds, cores),
@@ -108,8 +108,8 @@ pub fn requested_seeds() -> Option<Range<u64>> {
     Some(first..first + count.unwrap_or(1))
 }
 
-/// Returns the first failure that the seeds find in a simulation with a planted bug. The search starts at
-/// `likely_seed`, so the search is short as long as that seed still detects the bug.
+/// Runs a simulation with a planted bug, seed by seed, and returns the first failure. The search starts at
+/// `likely_seed`, so it ends quickly if that seed still detects the bug.
 ///
 /// # Panics
 /// No seed detects the bug.

@@ -1,4 +1,5 @@
-//! Tills that join a shop through its hub: admission, approval, a replaced server, an offline hub and strangers.
+//! Scenarios in which tills (client agents) join a shop through the shop's hub. They cover admission, approval, a
+//! replaced server, an offline hub, and hosts without a valid invitation.
 //!
 //! The simulated network has no multicast, so every till tries the addresses of both the old and the new server.
 
@@ -23,7 +24,7 @@ use crate::world::Report;
 const STEP_MS_MAX: u64 = 200;
 
 /// The time in which a till must notice a new server or an approval. It covers a few doublings of the backoff.
-const RETURN_TIME: Duration = Duration::from_secs(150);
+const TILL_RECONNECT_TIME_LIMIT: Duration = Duration::from_secs(150);
 
 const GOSSIP_KEYS: [&str; 2] =
     ["pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s=", "q83vEjRWeJCrze8SNFZ4kKvN7xI0VniQq83vEjRWeJA="];
@@ -53,11 +54,11 @@ impl Address for Node {
     }
 }
 
-const OLD: Node = Node::Server(0);
-const NEW: Node = Node::Server(1);
+const OLD_SERVER: Node = Node::Server(0);
+const NEW_SERVER: Node = Node::Server(1);
 
 fn find_both_servers(_hub: String, _site: String) -> BoxFuture<'static, Vec<SocketAddr>> {
-    Box::pin(async { [OLD, NEW].map(|server| SocketAddr::new(server.ip(), 8300)).to_vec() })
+    Box::pin(async { [OLD_SERVER, NEW_SERVER].map(|server| SocketAddr::new(server.ip(), 8300)).to_vec() })
 }
 
 fn ensure(condition: bool, expectation: impl ToString) -> Result<(), String> {
@@ -79,8 +80,9 @@ fn simulate(seed: u64, story: fn(&mut Shop) -> Result<(), String>) -> Report {
     Report { digest: shop.ground.trace.digest(), broken, tail: shop.ground.trace.tail() }
 }
 
-/// A till outlasts an outage of its server, and follows a new server only after the hub has accepted that server.
-/// The hub rotates its CA in between.
+/// A till does not enroll again after an outage of its server. When the server is replaced, the till switches to the
+/// new server only after the hub has accepted that server. The hub rotates its CA between the outage and the
+/// replacement.
 pub fn run_replacement(seed: u64) -> Report {
     simulate(seed, |shop| {
         let (image, till) = (shop.open(json!({}))?, Node::Till(0));
@@ -92,16 +94,16 @@ pub fn run_replacement(seed: u64) -> Report {
         wall.set_offset_ms(0);
         let watcher = shop.start_till(till)?;
 
-        shop.cut_power(OLD);
+        shop.cut_power(OLD_SERVER);
         shop.run_for(Duration::from_secs(60))?;
-        shop.boot(OLD);
+        shop.boot(OLD_SERVER);
         shop.run_for(Duration::from_secs(40))?;
         shop.request(till, "", "PUT kv/sale", "1")?;
         ensure(!watcher.is_finished(), "an outage causes no enrollment")?;
 
         shop.request(Node::Hub, "", "POST operator/ca/rotate", "")?;
-        shop.cut_power(OLD);
-        shop.start_server(NEW, &image);
+        shop.cut_power(OLD_SERVER);
+        shop.start_server(NEW_SERVER, &image);
         shop.run_for(Duration::from_secs(60))?;
         ensure(!watcher.is_finished(), "a server that waits for approval gets no tills")?;
         shop.request(Node::Hub, "", &format!("DELETE operator/invitation/{:x}", image.id), "")?;
@@ -112,8 +114,8 @@ pub fn run_replacement(seed: u64) -> Report {
     })
 }
 
-/// A till that was off during rotations of the gossip key and of the hub's CA catches up, and then survives the removal
-/// of the former CA.
+/// A till is off while the gossip key and the hub's CA are rotated. The till then catches up, and keeps working after
+/// the former CA is removed.
 pub fn run_missed_rotations(seed: u64) -> Report {
     simulate(seed, |shop| {
         let (image, till) = (shop.open(json!({}))?, Node::Till(0));
@@ -125,7 +127,7 @@ pub fn run_missed_rotations(seed: u64) -> Report {
 
         let [old_key, new_key] = GOSSIP_KEYS.map(|key| json!({ "Key": key }).to_string());
         for (method, key) in [("POST", &new_key), ("PUT", &new_key), ("DELETE", &old_key)] {
-            shop.request(OLD, "", &format!("{method} operator/keyring"), key.clone())?;
+            shop.request(OLD_SERVER, "", &format!("{method} operator/keyring"), key.clone())?;
         }
         shop.request(Node::Hub, "", "POST operator/ca/rotate", "")?;
         shop.run_for(Duration::from_secs(10))?;
@@ -152,14 +154,15 @@ pub fn run_missed_rotations(seed: u64) -> Report {
             shop.request(Node::Hub, "", "PUT operator/invitation", json!({ "Site": true }).to_string())?.json();
         let spare =
             Invitation::parse(created["Invitation"].as_str().unwrap_or_default()).map_err(|error| error.to_string())?;
-        shop.cut_power(OLD);
-        shop.start_server(NEW, &spare);
+        shop.cut_power(OLD_SERVER);
+        shop.start_server(NEW_SERVER, &spare);
         shop.request(Node::Hub, "", "PUT sites/replace/shop", "")?;
         shop.wait_for(&watcher, "the till enrolls at the new server")
     })
 }
 
-/// A till waits for approval through an outage of the hub. After its removal, the site revokes it.
+/// A till keeps waiting for approval during an outage of the hub. When the till is later removed at the hub, the site
+/// revokes the till.
 pub fn run_approval(seed: u64) -> Report {
     simulate(seed, |shop| {
         let (image, till) = (shop.open(json!({ "Approve": true }))?, Node::Till(0));
@@ -189,15 +192,16 @@ pub fn run_approval(seed: u64) -> Report {
 
         shop.request(Node::Hub, "", "DELETE sites/clients/shop?node=till-0", "")?;
         shop.run_for(Duration::from_secs(5))?;
-        let store = shop.host(OLD).life.as_ref().and_then(|life| life.store());
+        let store = shop.host(OLD_SERVER).life.as_ref().and_then(|life| life.store());
         ensure(store.is_some_and(|store| store.read(|state| state.is_revoked("till-0"))), "the site revokes the till")?;
         let removed = shop.join(till, "till-0", &image)?;
         ensure(matches!(removed, Err(JoinError::Rejected(_))), format!("a removed till stays out: {removed:?}"))
     })
 }
 
-/// Hosts without the invitation's secret, and nodes that the site has revoked, do not join and cost little traffic.
-pub fn run_strangers(seed: u64) -> Report {
+/// The shop rejects hosts that lack the invitation's secret, and nodes that it has revoked. The rejected attempts cause
+/// little traffic.
+pub fn run_unauthorized_joins(seed: u64) -> Report {
     simulate(seed, |shop| {
         let (image, till, stranger) = (shop.open(json!({}))?, Node::Till(0), Node::Till(1));
         shop.add(till, json!({}));
@@ -205,24 +209,25 @@ pub fn run_strangers(seed: u64) -> Report {
         shop.join(till, "till-0", &image)?.map_err(|error| error.to_string())?;
 
         let (guessed, before) =
-            (Invitation { secret: [0; 16], ..image.clone() }, shop.ground.net.uplink_bytes(OLD.ip()));
+            (Invitation { secret: [0; 16], ..image.clone() }, shop.ground.net.uplink_bytes(OLD_SERVER.ip()));
         for attempt in 0..150 {
             let result = shop.join(stranger, &format!("stranger-{attempt}"), &guessed)?;
             ensure(result.is_err() && shop.is_data_dir_empty(stranger), format!("a stranger is rejected: {result:?}"))?;
         }
-        let bytes = shop.ground.net.uplink_bytes(OLD.ip()) - before;
+        let bytes = shop.ground.net.uplink_bytes(OLD_SERVER.ip()) - before;
         shop.ground.trace.note(format_args!("strangers have cost {bytes} bytes"));
         ensure(bytes < 50_000, format!("strangers cost little traffic, not {bytes} bytes"))?;
         shop.join(till, "till-0", &image)?.map_err(|error| format!("strangers have locked a till out: {error}"))?;
 
-        shop.request(OLD, "", "PUT operator/revocation/till-0", "")?;
+        shop.request(OLD_SERVER, "", "PUT operator/revocation/till-0", "")?;
         let revoked = shop.join(till, "till-0", &image)?;
         ensure(matches!(revoked, Err(JoinError::Rejected(_))), format!("a revoked till stays out: {revoked:?}"))
     })
 }
 
 impl Shop {
-    /// Starts the hub and the shop's first server. Returns the invitation in the image, which has these further options.
+    /// Starts the hub and the shop's first server. Returns the invitation for the shop's disk image. `options` holds
+    /// additional options for that invitation.
     fn open(&mut self, mut options: Value) -> Result<Invitation, String> {
         self.add(Node::Hub, json!({ "datacenter": "hub", "server": true, "bootstrap": true }));
         self.boot(Node::Hub);
@@ -230,7 +235,7 @@ impl Shop {
         let created = self.request(Node::Hub, "", "PUT operator/invitation", options.to_string())?.json();
         let image = Invitation::parse(created["Invitation"].as_str().unwrap_or_default());
         let image = image.map_err(|error| error.to_string())?;
-        self.start_server(OLD, &image);
+        self.start_server(OLD_SERVER, &image);
         if options["Approve"] == true {
             self.request(Node::Hub, "", "PUT sites/approve/shop", "")?;
         }
@@ -238,7 +243,7 @@ impl Shop {
     }
 
     fn start_server(&mut self, node: Node, image: &Invitation) {
-        let (key, hub) = (GOSSIP_KEYS[usize::from(node == NEW)], [image.to_string()]);
+        let (key, hub) = (GOSSIP_KEYS[usize::from(node == NEW_SERVER)], [image.to_string()]);
         self.add(node, json!({ "server": true, "bootstrap": true, "encrypt": key, "retry_join_wan": hub }));
         self.ground.net.replace_nat(node.ip(), false);
         self.boot(node);
@@ -257,7 +262,7 @@ impl Shop {
             "verify_server_hostname": true,
         });
         if let Node::Till(_) = node {
-            config["retry_join"] = json!([OLD.ip(), NEW.ip()]);
+            config["retry_join"] = json!([OLD_SERVER.ip(), NEW_SERVER.ip()]);
         }
         settings.as_object().into_iter().flatten().for_each(|(key, value)| config[key] = value.clone());
         self.hosts.push(Host::with_config(node, config, self.random.u64(), &self.ground));
@@ -280,14 +285,14 @@ impl Shop {
         fs::read_dir(self.host(node).data_dir()).is_ok_and(|mut entries| entries.next().is_none())
     }
 
-    /// Applies to the first server, as `lictor init` does.
+    /// Sends a join request to the first server, as `lictor init` does.
     fn join(&mut self, node: Node, name: &str, invitation: &Invitation) -> Result<Result<Joined, JoinError>, String> {
         let (host, name, invitation) = (self.host(node), name.to_owned(), invitation.clone());
         let (env, data_dir) = (host.env(&self.ground, &self.users), host.data_dir().to_owned());
         self.complete(async move {
             let request =
                 JoinRequest { node: &name, domain: "consul", invitation: &invitation, site: None, data_dir: &data_dir };
-            Ok(join(&env, request, &[SocketAddr::new(OLD.ip(), 8300)]).await)
+            Ok(join(&env, request, &[SocketAddr::new(OLD_SERVER.ip(), 8300)]).await)
         })
     }
 
@@ -318,7 +323,7 @@ impl Shop {
     }
 
     fn wait_for(&mut self, task: &JoinHandle<()>, expectation: &str) -> Result<(), String> {
-        let deadline_us = self.ground.clock.deadline_us(RETURN_TIME);
+        let deadline_us = self.ground.clock.deadline_us(TILL_RECONNECT_TIME_LIMIT);
         while !task.is_finished() && self.ground.clock.elapsed_us() < deadline_us {
             self.step()?;
         }

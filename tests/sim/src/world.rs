@@ -1,7 +1,8 @@
 //! A single-agent simulation: the agent, its disk and network, clients and faults.
 //!
-//! A fault phase is followed by a healing phase, in which abandoned sessions must expire and every acknowledged write
-//! is verified. The agent is complete except for DNS; only its environment is simulated.
+//! A run has a fault phase and then a healing phase. In the healing phase, abandoned sessions must expire, and the
+//! simulator verifies every acknowledged write. The run uses the real agent code, without DNS. Only the agent's
+//! environment is simulated.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

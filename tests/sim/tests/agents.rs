@@ -30,7 +30,7 @@ fn the_same_seed_gives_the_same_trace() {
 }
 
 #[test]
-fn new_features_wait_until_the_last_server_is_upgraded() {
+fn new_features_stay_disabled_until_the_last_server_is_upgraded() {
     Seeds { ci: 2, all: 5 }.check(upgrade::run);
 }
 
@@ -55,7 +55,7 @@ fn a_snapshot_restore_is_atomic() {
 }
 
 #[test]
-fn plugin_reports_reach_each_new_leader() {
+fn each_new_leader_receives_the_plugin_status_reports() {
     Seeds { ci: 2, all: 10 }.check(plugin_reports::run);
 }
 
@@ -86,7 +86,7 @@ fn an_unresponsive_proxy_is_detected() {
 }
 
 #[test]
-fn a_denied_request_that_reaches_its_service_is_detected() {
+fn the_simulator_detects_when_a_denied_request_reaches_its_service() {
     let failure = mesh::run(0, Some(mesh::Bug::ProxyBypass)).broken.concat();
     assert!(failure.contains("received the request of a denied caller"), "{failure}");
 }

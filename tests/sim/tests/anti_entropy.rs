@@ -9,7 +9,7 @@ fn the_catalog_equals_the_local_state_shortly_after_an_agent_reaches_a_leader() 
 }
 
 #[test]
-fn a_removed_service_that_stays_in_the_catalog_is_detected() {
+fn the_simulator_detects_when_a_removed_service_stays_in_the_catalog() {
     let failure = first_failure(0, |seed| run(seed, Some(Bug::HiddenServices)));
     assert!(failure.starts_with("convergence: "), "{failure}");
 }

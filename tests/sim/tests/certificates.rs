@@ -5,26 +5,26 @@ use sim::certificates::rotation::{run_federation_rotation, run_hub_rotation, run
 use sim::seeds::Seeds;
 
 #[test]
-fn a_hub_rotates_its_ca_without_a_failed_request_and_absent_agents_return() {
+fn hub_ca_rotation_causes_no_failed_requests_and_lets_offline_agents_rejoin() {
     Seeds { ci: 1, all: 20 }.check(run_hub_rotation);
 }
 
 #[test]
-fn a_hub_follows_the_rotations_of_a_site_and_rejects_its_former_ca() {
+fn a_hub_accepts_the_new_ca_of_a_site_and_rejects_the_former_ca_after_a_rotation() {
     Seeds { ci: 1, all: 20 }.check(run_site_rotation);
 }
 
 #[test]
-fn federated_datacenters_follow_each_others_rotations() {
+fn federated_datacenters_accept_each_others_new_ca_after_a_rotation() {
     Seeds { ci: 1, all: 20 }.check(run_federation_rotation);
 }
 
 #[test]
-fn a_revoked_client_is_rejected_at_once_and_after_its_name_is_invited_again() {
+fn a_revoked_client_key_is_rejected_at_once_and_also_after_the_node_name_is_invited_again() {
     Seeds { ci: 1, all: 20 }.check(run_client_revocation);
 }
 
 #[test]
-fn the_key_of_a_revoked_server_is_rejected_while_absent_agents_return() {
+fn the_key_of_a_revoked_server_is_rejected_but_offline_agents_can_still_rejoin() {
     Seeds { ci: 1, all: 20 }.check(run_server_revocation);
 }

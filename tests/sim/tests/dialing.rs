@@ -1,4 +1,4 @@
-//! How a site finds a hub server, a transport and a keepalive interval that work.
+//! How a site finds a working hub server, transport and keepalive interval.
 
 use std::time::Duration;
 
@@ -7,17 +7,17 @@ use sim::fleet::keep_alive::{run_power_cut_during_probe, run_short_nat_timeouts}
 use sim::seeds::Seeds;
 
 #[test]
-fn sites_move_to_hub_servers_that_joined_while_they_were_connected() {
+fn sites_fail_over_to_hub_servers_that_were_added_after_the_sites_connected() {
     Seeds { ci: 1, all: 20 }.check(run_hub_growth);
 }
 
 #[test]
-fn a_site_keeps_its_connection_in_a_short_outage_and_leaves_a_dead_hub_server_within_45_seconds() {
+fn a_site_keeps_its_connection_in_a_short_outage_but_fails_over_from_a_dead_hub_server_within_45_s() {
     Seeds { ci: 2, all: 20 }.check(run_hub_server_failure);
 }
 
 #[test]
-fn sites_leave_an_isolated_hub_server_that_shares_a_name_with_the_others() {
+fn sites_fail_over_from_an_isolated_hub_server_even_if_all_servers_share_a_dns_name() {
     Seeds { ci: 1, all: 20 }.check(run_hub_server_isolation);
 }
 
@@ -32,11 +32,11 @@ fn a_site_uses_tcp_if_a_firewall_cuts_each_quic_connection_after_a_few_seconds()
 }
 
 #[test]
-fn idle_sites_stay_cheap_and_reachable_behind_nats_with_short_timeouts() {
+fn idle_sites_stay_reachable_with_little_traffic_behind_nats_with_short_timeouts() {
     Seeds { ci: 1, all: 10 }.check(run_short_nat_timeouts);
 }
 
 #[test]
-fn a_pending_probe_does_not_keep_a_dead_site_online() {
+fn the_hub_lists_a_dead_site_as_offline_even_while_a_nat_probe_is_pending() {
     Seeds { ci: 1, all: 10 }.check(run_power_cut_during_probe);
 }

@@ -56,16 +56,16 @@ fn replicas_discard_their_replication_index_after_the_hub_is_rebuilt() {
 }
 
 #[test]
-fn a_wan_connection_that_is_never_reopened_is_detected() {
+fn the_simulator_detects_when_a_wan_connection_is_never_reopened() {
     assert_bug_is_detected(Bug::NoReconnect, 1, "federation: ");
 }
 
 #[test]
-fn presenting_a_stale_certificate_after_renewal_is_detected() {
+fn the_simulator_detects_when_a_stale_certificate_is_presented_after_renewal() {
     assert_bug_is_detected(Bug::StaleCertificate, 7, "renewal: ");
 }
 
 #[test]
-fn replication_that_does_not_resume_on_a_new_leader_is_detected() {
+fn the_simulator_detects_when_a_new_leader_does_not_resume_replication() {
     assert_bug_is_detected(Bug::NoReplicationFailover, 1, "replication: ");
 }

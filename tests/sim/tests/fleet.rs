@@ -30,7 +30,7 @@ fn the_same_seed_gives_the_same_trace() {
 }
 
 #[test]
-fn a_flooding_site_is_throttled_and_delays_no_other_site() {
+fn the_hub_throttles_a_request_flood_from_one_site_without_delaying_other_sites() {
     Seeds { ci: 1, all: 5 }.check(sim::fleet::flood::run);
 }
 
@@ -53,38 +53,38 @@ fn a_site_that_is_connected_over_tcp_detects_a_dead_connection() {
 }
 
 #[test]
-fn reports_stay_within_the_monthly_traffic_budget_of_a_site() {
+fn status_reports_do_not_exceed_the_monthly_traffic_budget_of_a_site() {
     let report = sim::fleet::reports::measure_report_traffic(0);
     println!("{}", report.tail.lines().find(|line| line.contains("MB per month")).unwrap_or(&report.tail));
     assert!(report.broken.is_empty(), "{:#?}", report.broken);
 }
 
 #[test]
-fn reports_survive_failures_of_the_site_and_the_hub() {
+fn status_reporting_survives_failures_of_the_site_and_the_hub() {
     sim::log::init_logging();
     sim::fleet::reports::run_report_failures(0).assert_passed();
 }
 
 #[test]
-fn ten_values_every_five_minutes_cost_at_most_3_mb_a_month_over_quic_and_5_over_tcp() {
+fn ten_check_measurements_every_5_minutes_cost_at_most_3_mb_a_month_over_quic_and_5_mb_over_tcp() {
     let report = sim::fleet::values::measure_value_traffic(0);
     println!("{}", report.tail.lines().find(|line| line.contains("MB per month")).unwrap_or(&report.tail));
     assert!(report.broken.is_empty(), "{:#?}", report.broken);
 }
 
 #[test]
-fn values_reach_every_hub_server_despite_wrong_clocks_and_failures() {
+fn every_hub_server_receives_check_measurements_despite_wrong_clocks_and_failures() {
     sim::log::init_logging();
     sim::fleet::values::run_value_failures(0).assert_passed();
 }
 
 #[test]
-fn a_site_removal_that_takes_effect_late_is_detected() {
+fn the_simulator_detects_when_a_site_removal_takes_effect_late() {
     assert_bug_is_detected(Bug::LateRemoval, &[Change::Remove], "revocation: ");
 }
 
 #[test]
-fn a_site_policy_that_ignores_the_site_name_is_detected() {
+fn the_simulator_detects_when_a_site_policy_ignores_the_site_name() {
     assert_bug_is_detected(Bug::WidePolicy, &[Change::CloneDisk; 10], "policy: ");
 }
 
@@ -94,6 +94,6 @@ fn excessive_keepalive_traffic_is_detected() {
 }
 
 #[test]
-fn a_till_keeps_replaces_and_loses_its_node_tokens() {
+fn node_tokens_are_kept_replaced_or_removed_in_response_to_site_and_hub_changes() {
     Seeds { ci: 1, all: 20 }.check(sim::fleet::node_tokens::run);
 }

@@ -29,7 +29,7 @@ fn converged_pool(weather: NetworkConditions) -> World {
 }
 
 #[test]
-fn a_tag_change_and_a_failure_spread_through_the_pool_within_the_expected_time() {
+fn the_pool_learns_of_a_tag_change_and_a_member_failure_within_the_expected_time() {
     let mut world = converged_pool(NetworkConditions::reliable(1));
     world.feed_input(7, Input::SetTags(build_tags("2")));
     let name = world.member(7).me().profile.name.clone();
@@ -82,7 +82,7 @@ fn failure_detection_time(count: usize, seed: u64) -> Duration {
 }
 
 #[test]
-fn a_partitioned_pool_merges_after_healing() {
+fn a_pool_merges_again_after_a_network_partition_heals() {
     let mut world = World::new_converged(100, NetworkConditions { split: Some(50), ..NetworkConditions::reliable(7) });
     world.run(seconds(90));
     let living = |member: &Gossip| member.members().filter(|member| member.status == Status::Alive).count();
@@ -108,8 +108,8 @@ fn packet_loss_causes_no_false_failures() {
     assert_eq!(world.false_failures_since(Instant::START).0.len(), 0);
 }
 
-/// Packet loss affects small pools more: there are few members for indirect probes, and the suspicion timeout is short
-/// when a suspicion needs no confirmations.
+/// Packet loss affects small pools more than large pools. Small pools have few members to send indirect probes. Their
+/// suspicion timeout is also short if a suspicion needs no confirmations from other members.
 #[test]
 fn heavy_packet_loss_causes_no_false_failures_in_small_pools() {
     const POOLS: u64 = 200;
@@ -147,8 +147,8 @@ fn slow_members_do_not_mark_healthy_members_as_failed() {
     assert_eq!(healthy, 0);
 }
 
-/// A host that stalls for longer than the suspicion timeout is correctly marked as failed. That host must not mark
-/// other members as failed because it missed their messages.
+/// A host that stalls for longer than the suspicion timeout is correctly marked as failed. The stalled host misses the
+/// other members' messages, but must not mark those members as failed.
 #[test]
 fn a_host_that_stalls_for_a_long_time_does_not_mark_healthy_members_as_failed() {
     let mut weather = NetworkConditions::reliable(8);
@@ -163,10 +163,10 @@ fn a_host_that_stalls_for_a_long_time_does_not_mark_healthy_members_as_failed() 
     assert_eq!(accused, slow);
 }
 
-/// A member that receives every ack too late would suspect every member that it probes. Local health awareness
-/// lengthens the lagging member's timeouts instead.
+/// Without local health awareness, a member that receives every ack too late would suspect every member that it probes.
+/// Local health awareness reduces these false suspicions by lengthening the lagging member's timeouts.
 #[test]
-fn lagging_members_raise_fewer_false_suspicions_with_local_health_awareness() {
+fn local_health_awareness_makes_lagging_members_suspect_fewer_healthy_members() {
     let healthy_accused = |awareness_max| {
         let timing = Timing { awareness_max, ..Timing::LAN };
         let weather = NetworkConditions { late: (0..100).step_by(20).collect(), ..NetworkConditions::reliable(9) };
@@ -185,7 +185,7 @@ fn lagging_members_raise_fewer_false_suspicions_with_local_health_awareness() {
 }
 
 #[test]
-fn a_member_whose_datagrams_are_blocked_stays_alive() {
+fn a_member_stays_alive_when_its_datagrams_are_blocked() {
     let mut weather = NetworkConditions::reliable(4);
     weather.blocked = [5].into();
     let mut world = World::new_converged(100, weather);

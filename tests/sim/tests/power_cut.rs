@@ -9,13 +9,13 @@ fn the_mesh_works_and_obeys_intentions_after_a_power_cut() {
 }
 
 #[test]
-fn a_denial_that_a_power_cut_undoes_is_detected() {
+fn the_simulator_detects_when_a_power_cut_undoes_a_deny_intention() {
     let failure = run(0, Some(Bug::UnsyncedFiles)).broken.concat();
     assert!(failure.starts_with("denial: "), "{failure}");
 }
 
 #[test]
-fn a_mesh_that_needs_servers_after_a_power_cut_is_detected() {
+fn the_simulator_detects_when_the_mesh_needs_servers_after_a_power_cut() {
     let failure = run(0, Some(Bug::LostFiles)).broken.concat();
     assert!(failure.starts_with("availability: "), "{failure}");
 }

@@ -124,7 +124,7 @@ fn run_seed(seed: u64, lies: bool) -> (u64, Vec<String>) {
 }
 
 #[test]
-fn no_crash_loses_an_acknowledged_write() {
+fn acknowledged_writes_survive_crashes() {
     Seeds { ci: 40, all: 40 }.for_each(|seed| assert_eq!(run_seed(seed, false).1, [""; 0]));
 }
 

@@ -12,7 +12,7 @@ fn a_rollout_loses_no_progress_and_skips_no_stage_gate_during_power_cuts() {
 }
 
 #[test]
-fn a_rollout_stage_that_waits_too_briefly_is_detected() {
+fn the_simulator_detects_when_a_rollout_stage_waits_too_briefly() {
     let failure = run(0, &RolloutPlan { waits_too_little: true, ..RolloutPlan::default() }).broken.pop();
     assert!(failure.as_ref().is_some_and(|failure| failure.starts_with("gate: ")), "{failure:?}");
 }
@@ -28,6 +28,6 @@ fn a_site_reapplies_a_reverted_revision_if_the_outage_had_another_cause() {
 }
 
 #[test]
-fn a_site_confirms_a_good_release_after_a_power_cut_and_leaves_one_that_cuts_its_uplink() {
+fn a_site_confirms_a_good_release_despite_a_power_cut_and_rolls_back_a_release_that_cuts_its_uplink() {
     Seeds { ci: 2, all: 20 }.check(release::run);
 }

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use sim::fleet::stranding::{
-    Absence, Bug, Change, Closure, Departure, Episode, Flaw, Outage, OutageKind, Stages, StrandingPlan, run,
+    Bug, Change, Episode, Flaw, Outage, OutageKind, Stages, StrandingPlan, TillDowntime, TillShutdown, WindowClosure,
+    run,
 };
 use sim::fleet::{Restore, SiteClock};
 use sim::seeds::Seeds;
@@ -26,7 +27,7 @@ fn relabeling_of_an_offline_site() -> Episode {
 }
 
 fn rollout_outside_a_window() -> Episode {
-    let closure = Closure { site: 0, zone: ("Asia/Kolkata", 330), starts_later: false };
+    let closure = WindowClosure { site: 0, zone: ("Asia/Kolkata", 330), starts_later: false };
     Episode { closure: Some(closure), ..staged_rollout(None) }
 }
 
@@ -36,9 +37,9 @@ fn seeded_faults() {
 }
 
 #[test]
-fn a_relabeled_site_is_listed_as_behind_after_a_hub_restart_that_loses_its_report() {
+fn a_relabeled_site_is_listed_as_outdated_even_if_a_hub_restart_loses_the_site_report() {
     let outage = Outage { kind: OutageKind::Hub, delay: Duration::ZERO, length: Duration::from_secs(100) };
-    let closure = Closure { site: 1, zone: ("America/New_York", -300), starts_later: false };
+    let closure = WindowClosure { site: 1, zone: ("America/New_York", -300), starts_later: false };
     let relabeling = Episode::of(Change::Relabel(1));
     let episode = Episode { starts_confirmed: false, outage: Some(outage), closure: Some(closure), ..relabeling };
     run(0, &StrandingPlan { episodes: vec![episode], ..StrandingPlan::default() }).assert_passed();
@@ -47,7 +48,7 @@ fn a_relabeled_site_is_listed_as_behind_after_a_hub_restart_that_loses_its_repor
 #[test]
 fn the_simulator_detects_a_rollout_stage_that_passes_while_its_target_nodes_are_off() {
     let absence =
-        Absence { except: None, start: Departure::Shutdown(Duration::ZERO), length: Duration::from_secs(200) };
+        TillDowntime { except: None, start: TillShutdown::Shutdown(Duration::ZERO), length: Duration::from_secs(200) };
     let episode = Episode { absence: Some(absence), ..staged_rollout(None) };
     assert_bug_is_detected(Bug::ServerCountsAsTill, episode, "evidence: ");
 }
@@ -64,31 +65,31 @@ fn the_simulator_detects_an_agent_that_keeps_crashing_after_a_bad_revision() {
 }
 
 #[test]
-fn the_simulator_detects_a_restore_that_changes_a_site_without_confirmation() {
+fn the_simulator_detects_when_a_restore_changes_a_site_without_confirmation() {
     assert_bug_is_detected(Bug::EarlyConfirmation, Episode::of(Change::Restore(Restore::InPlace)), "restore: ");
 }
 
 #[test]
-fn a_relabeled_offline_site_that_is_not_listed_as_behind_is_detected() {
+fn the_simulator_detects_when_a_relabeled_offline_site_is_not_listed_as_outdated() {
     assert_bug_is_detected(Bug::BehindByNumberOnly, relabeling_of_an_offline_site(), "behind: ");
 }
 
 #[test]
-fn a_label_that_is_lost_while_its_site_is_offline_is_detected() {
+fn the_simulator_detects_when_the_hub_loses_the_label_of_an_offline_site() {
     assert_bug_is_detected(Bug::LostLabel, relabeling_of_an_offline_site(), "behind: ");
 }
 
 #[test]
-fn a_window_that_ignores_the_time_zone_is_detected() {
+fn the_simulator_detects_when_a_maintenance_window_ignores_the_time_zone() {
     assert_bug_is_detected(Bug::IgnoredTimeZone, rollout_outside_a_window(), "window: ");
 }
 
 #[test]
-fn a_window_that_depends_on_a_wrong_site_clock_is_detected() {
+fn the_simulator_detects_when_a_wrong_site_clock_shifts_a_maintenance_window() {
     assert_bug_is_detected(Bug::WindowShiftedBySiteClock, rollout_outside_a_window(), "window: ");
 }
 
 #[test]
-fn a_file_that_an_undone_revision_leaves_behind_is_detected() {
+fn the_simulator_detects_when_an_undone_revision_leaves_a_file_behind() {
     assert_bug_is_detected(Bug::ForgottenFiles, staged_rollout(Some(Flaw::CrashesTill)), "files: ");
 }

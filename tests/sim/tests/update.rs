@@ -1,4 +1,4 @@
-//! The rules for releases.
+//! Simulations of the update logic for releases.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ fn seeded_faults() {
     Seeds { ci: 300, all: 500 }.check(|seed| run(seed, &Plan::of(seed)));
 }
 
-/// A plan with a good release that reaches the site as its maintenance window closes.
+/// A plan in which a good release reaches the site just as the site's maintenance window closes.
 fn plan_with_closed_window(seed: u64) -> Plan {
     let ending = Ending::Gate(Duration::from_secs(60));
     let change = Change::Release { parts: &Part::ALL, flaw: None, rotates_key: false, ending };
@@ -20,7 +20,7 @@ fn plan_with_closed_window(seed: u64) -> Plan {
 }
 
 #[test]
-fn nodes_restart_only_after_the_window_has_opened() {
+fn nodes_restart_only_after_the_maintenance_window_has_opened() {
     Seeds { ci: 20, all: 100 }.check(|seed| run(seed, &plan_with_closed_window(seed)));
     let with_bug = |seed: u64| run(seed, &Plan { bug: Some(Bug::IgnoredWindow), ..plan_with_closed_window(seed) });
     let failure = first_failure(0, with_bug);

@@ -5,7 +5,8 @@ use sim::week::{run, run_after_total_disk_loss};
 
 const ONE_SEED: Seeds = Seeds { ci: 1, all: 1 };
 
-/// Returns the number of events, which is larger for explicitly requested seeds.
+/// Returns the number of events to simulate: `requested` if `SEED` or `SEEDS` selects the seeds, and `ordinary`
+/// otherwise.
 fn event_count(ordinary: usize, requested: usize) -> usize {
     if seeds::requested_seeds().is_some() { requested } else { ordinary }
 }

@@ -17,19 +17,21 @@ const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// The average interval between requests while the result changes constantly.
 const AVERAGE_REQUEST_INTERVAL: Duration = Duration::from_millis(20);
 
-/// How much earlier a request may be sent than it would be due at one request per `AVERAGE_REQUEST_INTERVAL`. This
-/// allows short bursts, so the rate limit does not delay occasional changes.
+/// How much earlier a request may be sent than the average rate of one request per `AVERAGE_REQUEST_INTERVAL` would
+/// allow. This allowance permits short bursts, so the rate limit does not delay occasional changes.
 const REQUEST_BURST_ALLOWANCE: Duration = Duration::from_secs(1);
 
-/// The minimum interval between requests when the agent responds before the wait time with an unchanged index.
+/// The minimum interval between requests if the agent returns an unchanged index before the wait time has expired.
 const UNCHANGED_RESULT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A read that yields its current result and then each change. Created by [`crate::Request::watch`].
 ///
-/// - **Index reset.** A lower index, as after a restore, counts as a change and replaces the higher one. After an
-///   error the query starts from index 0, because the next server may have different data.
+/// - **Index reset.** If a response has a lower index, for example after a restore, the query treats it as a change and
+///   continues from that index. After an error the query starts from index 0, because the next server may have
+///   different data.
 /// - **Backoff.** Every error is returned, and the next request is delayed: by 250 ms at first, doubling up to 30 s.
-/// - **Rate limit.** After a burst of 50, it sends at most 50 requests per second. Intermediate results may be skipped.
+/// - **Rate limit.** After a burst of 50 requests, the query sends at most 50 per second. Intermediate results may be
+///   skipped.
 #[must_use = "a blocking query sends nothing until `next` is awaited"]
 pub struct BlockingQuery<T> {
     fetch: Box<dyn Fn(u64, Duration) -> BoxFuture<'static, Result<Response<T>, Error>> + Send + Sync>,
@@ -81,8 +83,8 @@ impl<T> BlockingQuery<T> {
         BlockingQuery { backoff, ..self }
     }
 
-    /// Sends one request at once, for a query that wraps this one with [`BlockingQuery::from_fn`]. The index, the
-    /// backoff and the rate limit of this query are neither used nor changed.
+    /// Sends one request immediately, without using or changing this query's index, backoff or rate limit. A wrapper
+    /// query created with [`BlockingQuery::from_fn`] can call this method to get its results.
     pub fn fetch(&self, index: u64, wait: Duration) -> BoxFuture<'static, Result<Response<T>, Error>> {
         (self.fetch)(index, wait)
     }

@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use super::*;
 use crate::{Call, Client, RawResponse, Request, Transport};
 
-/// A fake agent that responds immediately with the next index of its list, or fails for `None`. The response body is
-/// the request target. Stale responses lag by 5 s.
+/// A fake agent that responds immediately with the next index in its list, or fails if that entry is `None`. The
+/// response body echoes the request's path and query. Stale responses lag by 5 s.
 struct ScriptedAgent(Vec<Option<u64>>, AtomicUsize);
 
 impl Transport for ScriptedAgent {
@@ -42,7 +42,7 @@ async fn a_watch_continues_from_the_returned_index_even_if_the_index_decreased()
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_agent_that_does_not_block_is_polled_slowly() {
+async fn a_watch_polls_slowly_if_the_agent_does_not_block() {
     let mut query = scripted_request([0, 0, 7, 7, 7, 8].map(Some)).watch().wait(Duration::ZERO);
     for expected in ["0 /", "10000 /", "10000 /", "2000 /?index=7&wait=300000ms"] {
         assert_eq!(timed_next_result(&mut query).await, expected);
@@ -50,7 +50,7 @@ async fn an_agent_that_does_not_block_is_polled_slowly() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn errors_back_off_and_reset_the_index() {
+async fn a_watch_backs_off_and_resets_its_index_after_an_error() {
     let mut query = scripted_request([Some(5)].into_iter().chain([None; 9]).chain([Some(5), None, Some(5)])).watch();
     assert_eq!(timed_next_result(&mut query).await, "0 /");
     for delay in [0, 250, 500, 1000, 2000, 4000, 8000, 16_000, 30_000] {
@@ -63,7 +63,7 @@ async fn errors_back_off_and_reset_the_index() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn constant_change_is_rate_limited_after_a_burst() {
+async fn a_watch_is_rate_limited_after_a_burst_of_changes() {
     let (mut query, started) = (scripted_request((1..=151).map(Some)).watch(), Instant::now());
     for (requests, seconds) in [(51, 0), (100, 2)] {
         for _ in 0..requests {
@@ -74,7 +74,7 @@ async fn constant_change_is_rate_limited_after_a_burst() {
 }
 
 #[tokio::test]
-async fn a_request_is_repeated_at_the_leader_if_the_response_is_too_stale() {
+async fn a_request_is_resent_to_the_leader_if_the_response_is_too_stale() {
     for (limit, target) in [(5, "/?stale="), (4, "/"), (0, "/")] {
         assert_eq!(scripted_request([Some(1); 2]).max_stale(Duration::from_secs(limit)).await.unwrap(), target);
     }

@@ -108,7 +108,8 @@ impl Catalog<'_> {
         self.0.json(Call::get("/v1/catalog/services"))
     }
 
-    /// Lists the node of each instance of a service. For the instances, see [`crate::health::Health::service`].
+    /// Lists the nodes that run a service, with one entry per instance. To read the instances themselves, use
+    /// [`crate::health::Health::service`].
     pub fn service_nodes(&self, service: &str) -> Request<Vec<Node>> {
         self.0.collection_request(call_with_escaped_name("GET", "/v1/catalog/service", service))
     }

@@ -49,7 +49,7 @@ pub struct Check {
     /// Notes for operators, or the reason for maintenance.
     pub notes: String,
     /// The ID of the service instance; `None` for a node check.
-    #[serde(rename = "ServiceID", deserialize_with = "wire::non_empty")]
+    #[serde(rename = "ServiceID", deserialize_with = "wire::deserialize_empty_as_none")]
     pub service_id: Option<String>,
 }
 
@@ -116,7 +116,7 @@ impl Health<'_> {
         self.0.collection_request(call_with_escaped_name("GET", "/v1/health/node", node))
     }
 
-    /// Lists the checks with a status, or all checks for `None`.
+    /// Lists the checks that have the given status, or all checks if `status` is `None`.
     pub fn checks(&self, status: Option<CheckStatus>) -> Request<Vec<Check>> {
         self.0.collection_request(call_with_escaped_name(
             "GET",

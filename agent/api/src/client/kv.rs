@@ -17,7 +17,7 @@ pub struct KvEntry {
     /// A number for the application's own use.
     pub flags: u64,
     /// The ID of the session that holds the lock.
-    #[serde(deserialize_with = "wire::non_empty")]
+    #[serde(deserialize_with = "wire::deserialize_empty_as_none")]
     pub session: Option<String>,
     /// The number of times that the lock has been acquired.
     pub lock_index: u64,

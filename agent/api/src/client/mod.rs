@@ -31,7 +31,7 @@ impl Client {
     /// A client over HTTP, HTTPS or a Unix socket. Connections are opened per request, so the agent need not be up yet.
     ///
     /// # Errors
-    /// As [`HttpTransport::new`].
+    /// Fails if [`HttpTransport::new`] fails: a certificate or key file is unusable.
     pub async fn connect(config: Config) -> Result<Client, Error> {
         HttpTransport::new(config).await.map(Client::new)
     }
@@ -71,7 +71,7 @@ impl Client {
         self.request(call, |raw| raw.json())
     }
 
-    /// A request to any endpoint. `decode` receives responses of every status.
+    /// Builds a request to any endpoint. `decode` receives every response, regardless of its HTTP status.
     pub fn request<T>(
         &self,
         call: Call,

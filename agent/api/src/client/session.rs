@@ -49,7 +49,7 @@ pub struct Session {
     /// The node that the session belongs to.
     pub node: String,
     /// The TTL as it was given, such as `15s`.
-    #[serde(rename = "TTL", deserialize_with = "wire::non_empty")]
+    #[serde(rename = "TTL", deserialize_with = "wire::deserialize_empty_as_none")]
     pub ttl: Option<String>,
     /// What happens to the locked keys when the session ends.
     pub behavior: Behavior,

@@ -17,7 +17,7 @@ pub(super) fn bytes<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<u8>, D::E
     STANDARD.decode(nullable::<D, String>(input)?).map_err(D::Error::custom)
 }
 
-pub(super) fn non_empty<'de, D: Deserializer<'de>>(input: D) -> Result<Option<String>, D::Error> {
+pub(super) fn deserialize_empty_as_none<'de, D: Deserializer<'de>>(input: D) -> Result<Option<String>, D::Error> {
     Ok(Option::<String>::deserialize(input)?.filter(|string| !string.is_empty()))
 }
 

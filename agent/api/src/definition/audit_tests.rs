@@ -28,8 +28,8 @@ fn every_accepted_field_is_decoded_or_listed_as_ignored() {
     ];
     for (fields, source) in decoders {
         for field in fields {
-            // The list of accepted fields names each field once, so only a second occurrence shows that the field is
-            // read.
+            // Each field name occurs once in the source's list of accepted fields. A second occurrence therefore shows
+            // that the decoder reads the field.
             let is_read = source.matches(&format!("{field:?}")).count() > 1;
             assert!(is_read || IGNORED_FIELDS.iter().any(|(name, _)| name == field), "{field} is not classified");
         }

@@ -1,7 +1,7 @@
 //! Check definitions.
 //!
-//! Types are checked before values, so a wrong type is reported ahead of a missing field. The fields that are set
-//! determine the kind of check. If several kinds match, the first in [`RawCheck::kind`] wins, as in Consul.
+//! Types are validated before values, so a wrong type is reported ahead of a missing field. The kind of a check depends
+//! on which fields are set. If several kinds match, [`RawCheck::kind`] selects the first match, as Consul does.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -63,7 +63,7 @@ pub(super) const FIELDS: &[&str] = &[
 /// Decodes a standalone check: a node check, or a check for a service that is already registered.
 ///
 /// # Errors
-/// [`DecodeError`], with Consul's message.
+/// Returns a [`DecodeError`] with Consul's message if the definition is invalid.
 pub fn decode_check(value: &Value, defaults: &Defaults) -> Result<CheckSpec, DecodeError> {
     let mut known = FIELDS.to_vec();
     known.extend(["ID", "ServiceID", "Token"]);
@@ -88,7 +88,7 @@ pub fn decode_check(value: &Value, defaults: &Defaults) -> Result<CheckSpec, Dec
 }
 
 /// Parses a check nested in a service definition, without validating its values.
-pub(super) fn read_nested(value: &Value, source: Source) -> Result<RawCheck, DecodeError> {
+pub(super) fn parse_nested_check(value: &Value, source: Source) -> Result<RawCheck, DecodeError> {
     let mut known = FIELDS.to_vec();
     known.extend(["CheckID", "ServiceID"]);
     if source == Source::File {
@@ -190,18 +190,20 @@ impl RawCheck {
         })
     }
 
-    /// Returns the initial status, or `None` if it is not a valid Consul status.
+    /// Parses the check's initial status. Returns `Some(None)` if the status is not set, and `None` if it is not a
+    /// valid Consul status.
     pub(super) fn parse_initial_status(&self) -> Option<Option<Status>> {
         if self.status.is_empty() { Some(None) } else { Status::parse(&self.status).map(Some) }
     }
 
-    /// Returns the reason if lictor cannot run this check although Consul can.
+    /// If Consul can run this check but lictor cannot, returns the reason.
     fn unsupported_reason(&self) -> Option<&'static str> {
         let reason = "OSService checks are not supported; use a script check (Args) instead";
         (!self.os_service.is_empty()).then_some(reason)
     }
 
-    /// Whether a plugin runs the check. Every other target takes precedence.
+    /// Whether a plugin runs the check. If the check also has another target, such as `HTTP` or `Args`, that target
+    /// takes precedence over the plugin.
     fn is_plugin_check(&self) -> bool {
         let others = [&self.http, &self.tcp, &self.udp, &self.grpc, &self.h2ping];
         !self.plugin.is_empty() && self.args.is_empty() && others.iter().all(|target| target.is_empty())

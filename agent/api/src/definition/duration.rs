@@ -21,14 +21,14 @@ pub(super) fn parse_nanoseconds(value: &Value) -> Result<i64, DecodeError> {
     }
 }
 
-/// Whether a value is a number too small to be a plausible count of nanoseconds. Such a number is read in a larger
-/// unit.
+/// Whether a value is a number too small to be a plausible count of nanoseconds. The decoder interprets such a number
+/// in a larger time unit.
 pub fn lacks_unit(value: &Value) -> bool {
     value.as_number().is_some_and(|number| inferred_unit_in_nanoseconds(number) != 1 && number.as_f64() != Some(0.0))
 }
 
 fn inferred_unit_in_nanoseconds(number: &Number) -> i64 {
-    duration::unit_of_number(number.as_f64().unwrap_or_default())
+    duration::infer_unit_ns(number.as_f64().unwrap_or_default())
 }
 
 /// Converts a positive duration to milliseconds, rounding up. Returns zero for other durations.

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use agent_compat::go::{json_field_error, json_kind, json_type_error};
+use agent_compat::go::{format_json_field_error, json_kind, json_type_error};
 use serde_json::{Map, Value};
 
 use super::duration::parse_nanoseconds;
@@ -24,8 +24,8 @@ fn normalize_field_name(name: &str) -> String {
     name.chars().filter(|c| *c != '_').map(|c| c.to_ascii_lowercase()).collect()
 }
 
-/// Whether a field is empty, and therefore treated as absent. Clients built for newer versions send every field they
-/// know, and most of those fields are empty.
+/// Whether a field is empty. Empty fields are treated as absent, because clients built for newer versions send every
+/// field that they support, and most of those fields are empty.
 fn is_empty_field(name: &str, value: &Value) -> bool {
     match value {
         Value::Null | Value::Bool(false) => true,
@@ -34,8 +34,8 @@ fn is_empty_field(name: &str, value: &Value) -> bool {
             text.is_empty() || text == "default" && matches!(&*normalize_field_name(name), "namespace" | "partition")
         }
         Value::Array(items) => items.is_empty(),
-        // `{}` does not count as empty. It could be a misspelled operation without parameters, which must not be
-        // ignored.
+        // `{}` does not count as empty, because the field could be a misspelled operation that takes no parameters.
+        // Such a field must not be ignored.
         Value::Object(members) => {
             !members.is_empty() && members.iter().all(|(name, value)| is_empty_field(name, value))
         }
@@ -44,7 +44,7 @@ fn is_empty_field(name: &str, value: &Value) -> bool {
 }
 
 impl<'a> Fields<'a> {
-    /// Opens an object that may contain only the `known` fields (canonical names).
+    /// Opens an object that may contain only the fields whose canonical names are listed in `known`.
     ///
     /// # Errors
     /// The value is not an object, or has an unknown field.
@@ -83,7 +83,7 @@ impl<'a> Fields<'a> {
     }
 
     fn request_type_mismatch_message(&self, value: &Value, field: &str, go_type: &str) -> String {
-        json_field_error(value, &format!("{}.{field}", self.owner), go_type)
+        format_json_field_error(value, &format!("{}.{field}", self.owner), go_type)
     }
 
     /// Formats the error with the field name as spelled in the file.

@@ -42,8 +42,8 @@ pub fn decode_listeners(service: &Fields<'_>) -> Result<Listeners, DecodeError> 
     let default_at = ports.iter().position(|port| port.default).unwrap_or(0);
     if let Some(default) = ports.get_mut(default_at) {
         default.default = true;
-        // Allow `Port` if it equals the default port. API responses contain both `Port` and `Ports`, and clients may
-        // register a response unchanged.
+        // Allow `Port` if it equals the default port. API responses contain both `Port` and `Ports`, and a client may
+        // send such a response back unchanged as a registration.
         if ![0, i64::from(default.port)].contains(&service.integer("Port")?) {
             return Err(invalid_ports("Port and Ports are mutually exclusive: remove Port"));
         }

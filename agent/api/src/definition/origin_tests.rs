@@ -1,5 +1,6 @@
-//! Tests the privileges that a service, check or proxy definition gets from its origin. Add each new field to a test
-//! case or to [`UNPRIVILEGED_FIELDS`]. The manual has the same table in `docs/security.md`.
+//! Tests which privileges a service, check or proxy definition gets, depending on where the definition came from (its
+//! origin). Add each new field to a test case or to [`UNPRIVILEGED_FIELDS`]. `docs/security.md` lists the same
+//! privileges in a table.
 
 use std::sync::Arc;
 
@@ -21,9 +22,9 @@ const UNPRIVILEGED_FIELDS: &str = "
     DestinationNamespace Datacenter DestinationPeer DestinationPartition LocalBindSocketPath LocalBindSocketMode
     TLSPins TLSCAPem";
 
-/// A test case with four parts: an effect's name, a definition that requests the effect, a function that detects the
-/// effect, and the permitted origins. The last part has one character per origin in [`Origin::ALL`]: the origin's
-/// initial if it is permitted, or a dash if it is denied.
+/// A test case for one privileged effect of a definition. The four parts are the effect's name, a definition that
+/// requests the effect, a function that detects the effect, and the permitted origins. The last part has one character
+/// per origin in [`Origin::ALL`]: the origin's first letter if it is permitted, or a dash if it is denied.
 type EffectCase = (&'static str, Value, fn(&LocalView) -> bool, &'static str);
 
 fn web_check_permit(view: &LocalView) -> Option<Permit> {
@@ -57,7 +58,8 @@ fn check_effect_cases() -> Vec<EffectCase> {
         ("default token", http(), |view| web_check_permit(view).unwrap().api == ApiAccess::Full, "F-----"),
         ("agent API", http(), |view| web_check_permit(view).unwrap().api != ApiAccess::StatusOnly, "FAT---"),
         ("port behind a proxy", http(), |view| web_check_permit(view).unwrap().closed_ports != [9191, 5432], "FA-H--"),
-        // The agent replaces the arguments of a hub's check with a command of its `fleet` block.
+        // If a hub defines a script check, the agent replaces the check's arguments with a command from the agent's own
+        // `fleet` block.
         ("script", of(json!({"Args": ["x"]})), web_check_runs, "F--H--"),
         ("script", of(json!({"ScriptArgs": ["x"], "DockerContainerID": "c"})), web_check_runs, "F--H--"),
         ("plugin without grants", plugin("plain"), web_check_runs, "FATHDC"),
@@ -177,6 +179,9 @@ fn every_definition_field_has_a_privilege_test_or_is_listed_as_unprivileged() {
         check_effect_cases().into_iter().chain(proxy_effect_cases()).map(|row| row.1.to_string()).collect();
     for field in [service::FIELDS, check::FIELDS, proxy::FIELDS, proxy::UPSTREAM_FIELDS].concat() {
         let is_listed = UNPRIVILEGED_FIELDS.split_whitespace().any(|listed| listed == field);
-        assert!(is_listed != rows.contains(&format!("{field:?}:")), "{field} must be in a row or in WITHOUT_EFFECT");
+        assert!(
+            is_listed != rows.contains(&format!("{field:?}:")),
+            "{field} must be in a row or in UNPRIVILEGED_FIELDS"
+        );
     }
 }

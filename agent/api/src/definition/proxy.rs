@@ -124,7 +124,8 @@ impl Proxy {
         })
     }
 
-    /// Applies the defaults that an agent uses for local services. The catalog stores proxies unchanged.
+    /// Applies the defaults that an agent uses for local services. The catalog stores proxies without applying these
+    /// defaults.
     #[must_use]
     pub fn with_defaults(mut self) -> Proxy {
         for upstream in &mut self.upstreams {

@@ -10,7 +10,7 @@ use agent_core::state::catalog::Listeners;
 use agent_core::state::tables::{Service, ServiceAddress, Weights};
 use serde_json::Value;
 
-use super::check::{RawCheck, read_nested};
+use super::check::{RawCheck, parse_nested_check};
 use super::{DecodeError, Defaults, Fields, Proxy, Source, decode_listeners, validation_error};
 
 pub(super) const FIELDS: &[&str] = &[
@@ -41,7 +41,7 @@ const GO_TYPE: &str = "struct { EnableTagOverrideSnake bool \"json:\\\"enable_ta
 /// Decodes a service with its checks.
 ///
 /// # Errors
-/// [`DecodeError`], with Consul's message.
+/// Returns a [`DecodeError`] with Consul's message if the definition is invalid.
 pub fn decode_service(value: &Value, defaults: &Defaults) -> Result<ServiceSpec, DecodeError> {
     let source = defaults.source;
     let fields = Fields::open(value, FIELDS, source, GO_TYPE)?;
@@ -94,7 +94,7 @@ impl RawService {
             weights: decode_weights(fields, source)?,
             meta: fields.string_map("Meta")?,
             proxy,
-            checks: nested.into_iter().map(|value| read_nested(value, source)).collect::<Result<_, _>>()?,
+            checks: nested.into_iter().map(|value| parse_nested_check(value, source)).collect::<Result<_, _>>()?,
         })
     }
 
@@ -209,8 +209,9 @@ pub fn validate_proxy(service: &Service, proxy: &Proxy) -> Result<(), DecodeErro
     Err(validation_error(error_list(&wrong)))
 }
 
-/// Collects the `check` and `checks` of a definition. `check` comes last in a file and first in a request; the position
-/// determines a check's default ID. An empty `check` is ignored.
+/// Collects the checks from a definition's `check` field and `checks` list. `check` comes last if the source is a file,
+/// and first if the source is a request. The order matters, because a check's position determines its default ID. An
+/// empty `check` is ignored.
 fn nested_checks<'a>(fields: &Fields<'a>, source: Source) -> Result<Vec<&'a Value>, DecodeError> {
     let single: &[Value] = match fields.get("Check") {
         None => &[],

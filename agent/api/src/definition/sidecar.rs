@@ -17,7 +17,7 @@ const DEFAULT_CHECK_INTERVAL_MS: u64 = 10_000;
 /// see [`super::warnings_of`].
 ///
 /// # Errors
-/// [`DecodeError`], with Consul's message.
+/// Returns a [`DecodeError`] with Consul's message if the definition is invalid.
 pub fn decode_services(value: &Value, defaults: &Defaults) -> Result<Vec<ServiceSpec>, DecodeError> {
     let service = decode_service(value, defaults)?;
     let sidecar = match decode_sidecar(value, &service, defaults) {
@@ -85,7 +85,8 @@ fn decode_sidecar(
         proxy.local_service_port = parent.port.into();
     }
     raw.service.proxy_json = Proxy::to_json(&raw.proxy);
-    // If the sidecar has no port, one is assigned later, when the ports in use are known.
+    // A sidecar without a port gets one later, when the ports in use are known. Use port 1 as a placeholder during
+    // validation.
     let is_free = raw.port == 0;
     raw.port += i64::from(is_free);
     raw.validate()?;

@@ -1,4 +1,4 @@
-//! Request bodies and the responses of Consul 1.8.7 to them.
+//! Tests that request bodies get the same responses as in Consul 1.8.7.
 
 use agent_core::health::spec::{CheckKind, TlsOptions};
 use agent_core::state::tables::{ServiceAddress, Status, Weights};
@@ -245,7 +245,7 @@ fn omitted_service_fields_get_default_values() {
 }
 
 #[test]
-fn a_service_ip_address_fills_in_missing_tagged_addresses() {
+fn missing_tagged_addresses_default_to_the_ip_address_of_the_service() {
     let body = json!({"Name": "web", "Address": "1.1.1.1", "Port": 5,
         "TaggedAddresses": {"lan_ipv4": {"Address": "2.2.2.2", "Port": 6}}});
     let tagged = decode_service(&body, &Defaults::http()).expect("valid").service.tagged_addresses;
@@ -256,7 +256,7 @@ fn a_service_ip_address_fills_in_missing_tagged_addresses() {
 }
 
 #[test]
-fn a_request_numbers_the_check_field_before_the_checks_list() {
+fn in_a_request_the_single_check_is_numbered_before_the_checks_in_the_list() {
     let body = json!({"Name": "m1", "Check": {"TTL": "20s"},
         "Checks": [{"TTL": "10s"}, {"TTL": "10s", "CheckID": "own"}, {"TTL": "10s", "Name": "named"}]});
     let spec = decode_service(&body, &Defaults::http()).expect("valid");
@@ -272,7 +272,7 @@ fn a_request_numbers_the_check_field_before_the_checks_list() {
 }
 
 #[test]
-fn a_config_file_numbers_the_check_field_after_the_checks_list() {
+fn in_a_config_file_the_single_check_is_numbered_after_the_checks_in_the_list() {
     let body = json!({"name": "m1", "check": [{"ttl": "20s", "name": "single"}], "checks": [{"ttl": "10s"}]});
     let spec = decode_service(&body, &Defaults::file()).expect("valid");
     let seen: Vec<_> = spec.checks.iter().map(|c| (c.id.as_str(), c.name.as_str())).collect();
@@ -300,7 +300,7 @@ fn short_intervals_are_raised_to_the_minimum() {
 }
 
 #[test]
-fn a_check_with_http_tcp_and_script_fields_becomes_an_http_check() {
+fn http_takes_precedence_over_tcp_and_args_in_a_check_definition() {
     let body = json!({"Name": "x", "TCP": "a:1", "HTTP": "http://a", "Args": ["true"], "Interval": "10s"});
     let spec = decode_check(&body, &Defaults::http()).expect("valid");
     assert_eq!(spec.kind.as_str(), "http");
@@ -333,7 +333,7 @@ fn a_check_in_a_file_needs_an_id_or_a_name() {
 }
 
 #[test]
-fn errors_in_files_name_the_key_as_written() {
+fn a_config_file_error_contains_the_key_in_its_original_spelling() {
     let cases = [
         (json!({"name": "a", "port": "80"}), "'port' expected type 'int', got unconvertible type 'string'"),
         (json!({"name": "a", "tags": "x"}), "'tags': source data must be an array or slice, got string"),

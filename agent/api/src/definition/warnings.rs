@@ -7,8 +7,8 @@ use serde_json::Value;
 use super::duration::{CHECK_DURATION_FIELDS, lacks_unit, parse_nanoseconds};
 use super::{Fields, Source};
 
-/// The fields of a check's target in which `${secret:NAME}` is not replaced.
-const FIELDS_WITHOUT_SECRETS: [&str; 11] = [
+/// The check fields that describe the check's target and do not support `${secret:NAME}` substitution.
+const FIELDS_WITHOUT_SECRET_SUBSTITUTION: [&str; 11] = [
     "TCP",
     "UDP",
     "GRPC",
@@ -47,7 +47,7 @@ fn unknown_kind_warning(service: &Value, source: Source) -> Option<String> {
     })
 }
 
-/// The ID of each service in a file whose `sidecar_service` is invalid, with the error.
+/// Returns the service ID and the error for each service in a file that has an invalid `sidecar_service`.
 pub fn invalid_sidecars(services: &[Value]) -> Vec<(String, String)> {
     let defaults = super::Defaults::file();
     let invalid = |service: &Value| {
@@ -98,7 +98,7 @@ fn single_check_warnings(owner: &str, check: &Value, source: Source) -> Vec<Stri
             fields.written(name)
         )
     });
-    // The URL is not quoted, because it may contain a secret.
+    // The warning omits the URL, because the URL may contain a secret.
     let url = fields.get("HTTP").and_then(Value::as_str).filter(|url| lacks_http_scheme(url)).map(|_| {
         let key = fields.written("HTTP");
         format!(
@@ -106,7 +106,7 @@ fn single_check_warnings(owner: &str, check: &Value, source: Source) -> Vec<Stri
         )
     });
     let has_reference = |name: &&str| fields.get(name).is_some_and(contains_secret_reference);
-    let secrets = FIELDS_WITHOUT_SECRETS.into_iter().filter(has_reference).map(|name| {
+    let secrets = FIELDS_WITHOUT_SECRET_SUBSTITUTION.into_iter().filter(has_reference).map(|name| {
         format!(
             "{owner}: ${{secret:NAME}} is not replaced in {}. Write the value itself: only http, header, body and a \
             plugin's config can use secrets.",
@@ -120,7 +120,8 @@ fn contains_secret_reference(value: &Value) -> bool {
     value.to_string().contains("${secret:")
 }
 
-/// Whether a URL is set and cannot be an HTTP URL. A placeholder at its start may supply the scheme.
+/// Whether a URL is nonempty and lacks an HTTP or HTTPS scheme. Returns false if the URL starts with a `${...}`
+/// placeholder, because the placeholder may supply the scheme.
 fn lacks_http_scheme(url: &str) -> bool {
     let url = url.to_ascii_lowercase();
     !url.is_empty() && !["http://", "https://", "${"].iter().any(|start| url.starts_with(start))

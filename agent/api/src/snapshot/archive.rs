@@ -1,7 +1,7 @@
 //! The snapshot archive, read and written as a stream. It has Consul's layout, so existing tools can handle it.
 //!
-//! It is a gzipped tar with `meta.json`, `state.bin` (the state in lictor's own format) and `SHA256SUMS`, which has the
-//! checksums of the other two files.
+//! The archive is a gzipped tar with three files: `meta.json`, `state.bin` and `SHA256SUMS`. `state.bin` holds the
+//! state in lictor's own format. `SHA256SUMS` holds the checksums of the other two files.
 
 use std::io::{self, BufReader, ErrorKind, Read, Take, Write};
 
@@ -40,7 +40,7 @@ pub struct Archive<T> {
 }
 
 impl<T> Archive<T> {
-    /// Whether lictor saved the archive rather than Consul, which uses a different state format.
+    /// Whether the archive was saved by lictor and not by Consul. Consul uses a different state format.
     pub fn is_ours(&self) -> bool {
         self.meta["Lictor"].is_string()
     }
@@ -75,7 +75,7 @@ impl<W: Write> Write for DigestStream<W> {
 /// Writes an archive of `state` to `out`. `term` is the leader's Raft term, and `now_ms` is the current time.
 ///
 /// # Errors
-/// `out` failed, or the state is too large.
+/// Writing to `out` failed, or the state is too large.
 pub fn pack(state: &State, term: u64, now_ms: u64, out: &mut dyn Write) -> io::Result<()> {
     let size = snapshot::size(state);
     if size > SAVED_STATE_BYTES_MAX {
@@ -101,7 +101,7 @@ pub fn pack(state: &State, term: u64, now_ms: u64, out: &mut dyn Write) -> io::R
     })
 }
 
-/// Packs files under their names.
+/// Packs pairs of file name and content into a gzipped tar archive.
 ///
 /// # Errors
 /// A name is too long.
@@ -122,8 +122,8 @@ fn write_file(out: &mut impl Write, name: &str, bytes: &[u8]) -> io::Result<()> 
     write_padding(out, bytes.len() as u64)
 }
 
-/// Writes the tar header of a file. `tar::Builder` is not used, because it needs a reader or a seekable output, and the
-/// state is written to a stream.
+/// Writes the tar header of a file. `tar::Builder` cannot be used here: it needs either a reader for the file's content
+/// or a seekable output, but the state is serialized directly into a stream.
 fn write_header(out: &mut impl Write, name: &str, size: u64) -> io::Result<()> {
     let mut header = Header::new_ustar();
     header.set_path(name)?;
@@ -140,7 +140,8 @@ fn write_padding(out: &mut impl Write, size: u64) -> io::Result<()> {
     io::copy(&mut io::repeat(0).take(size.next_multiple_of(BLOCK_BYTES as u64) - size), out).map(drop)
 }
 
-/// Reads a whole archive and verifies its checksums. `read_state` gets the state and its size, and may stop early.
+/// Reads a whole archive and verifies its checksums. `read_state` receives a reader for the state and the state's size
+/// in bytes. It does not have to read the state to the end.
 ///
 /// # Errors
 /// The archive is unreadable, malformed or damaged.
@@ -220,11 +221,11 @@ impl<R: Read> StateReader<R> {
         let mut tar = tar::Archive::new(Decompressor::new(from));
         let state = archive_entries(&mut tar)?.find(|file| !matches!(file, Ok((name, _)) if name != STATE_FILE));
         let size = state.ok_or("not a snapshot: state.bin is missing from the archive")??.1.size();
-        // `tar` does not read ahead, so the stream is at the start of the file.
+        // `tar` does not read ahead, so the stream is positioned at the start of `state.bin`.
         Ok(StateReader(tar.into_inner().take(size)))
     }
 
-    /// The unread bytes of the state.
+    /// The number of unread bytes of the state.
     pub fn remaining(&self) -> u64 {
         self.0.limit()
     }
@@ -310,7 +311,7 @@ fn discard(from: &mut impl Read) -> Result<u64, String> {
 /// Converts a read error to a message. The messages for decompression errors match Consul's.
 fn describe_read_error(error: io::Error) -> String {
     match error.kind() {
-        // The error is not included, because the messages of `tar` quote raw bytes of the input.
+        // Omit the original error, because the `tar` crate's messages quote raw bytes of the input.
         ErrorKind::Other => "not a snapshot: the decompressed file is not a valid tar archive".to_owned(),
         ErrorKind::UnexpectedEof => "failed to decompress snapshot: unexpected EOF".to_owned(),
         _ => format!("failed to decompress snapshot: {error}"),
@@ -353,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn oversized_entries_are_rejected_by_their_header() {
+    fn oversized_entries_are_rejected_based_on_the_size_in_their_header() {
         for (name, kind) in [("x", EntryType::GNULongName), ("x", EntryType::XHeader), (STATE_FILE, EntryType::Regular)]
         {
             let mut header = Header::new_gnu();

@@ -1,7 +1,7 @@
 //! Parallel gzip compression.
 //!
-//! The input is split into chunks, and each becomes a gzip member. Readers decode the members as one stream. There is
-//! one thread per core, and each reuses its compression buffers.
+//! The input is split into chunks, and each chunk is compressed into a separate gzip member. Readers decode the members
+//! as one stream. There is one thread per core, and each thread reuses its compression buffers.
 
 use std::io::{self, Write};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
@@ -16,16 +16,16 @@ const CHUNK_BYTES: usize = 256 << 10;
 /// The maximum number of threads. Each needs about 2 MiB.
 const THREADS_MAX: usize = 8;
 
-/// Compresses everything that `write` writes into `out`.
+/// Compresses all data that the `write` callback produces, and writes the result to `out`.
 ///
 /// # Errors
-/// `write` or `out` failed.
+/// The `write` callback failed, or writing to `out` failed.
 pub fn on_all_cores(out: &mut dyn Write, write: impl FnOnce(&mut Compressor<'_>) -> io::Result<()>) -> io::Result<()> {
     let cores = available_parallelism().map_or(1, usize::from).min(THREADS_MAX);
     scope(|scope| {
         let core = |_| {
             let ((pieces, taken), (done, members)) = (sync_channel::<ChunkJob>(1), sync_channel(1));
-            // `scope.spawn` would panic if the process has reached its thread limit.
+            // Use `Builder`, because `scope.spawn` would panic if the process has reached its thread limit.
             Builder::new().spawn_scoped(scope, move || taken.into_iter().try_for_each(|job| done.send(job.run())))?;
             Ok(CompressionWorker { pieces, members })
         };
@@ -52,8 +52,8 @@ pub fn compress(piece: &[u8], buffer: Vec<u8>) -> io::Result<Vec<u8>> {
     member.finish()
 }
 
-/// The input and output buffers for one chunk. The buffers are reused, because memory that another thread frees stays
-/// resident for a while.
+/// The input and output buffers for one chunk. The buffers are reused, because memory stays resident for a while if one
+/// thread allocates it and another thread frees it.
 #[derive(Default)]
 struct ChunkJob {
     piece: Vec<u8>,
@@ -91,7 +91,8 @@ pub struct Compressor<'a> {
 impl Compressor<'_> {
     /// Sends the current chunk to a worker.
     fn submit_chunk(&mut self) -> io::Result<()> {
-        // Each worker has one chunk in progress and one queued.
+        // Limit each worker to one chunk in progress and one queued chunk. At that limit, wait for the oldest chunk and
+        // reuse its buffers.
         let next = if self.begun == self.ended + 2 * self.cores.len() {
             self.write_oldest_chunk()?
         } else {
@@ -141,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn data_compressed_in_parallel_chunks_decompresses_to_the_original() {
+    fn parallel_compression_produces_gzip_that_decodes_to_the_original_data() {
         for length in [0, 1, CHUNK_BYTES - 1, CHUNK_BYTES, 5 * CHUNK_BYTES + 7] {
             let content: Vec<u8> = (0..length).map(|place| (place / 251 + place) as u8).collect();
             let mut compressed = Vec::new();

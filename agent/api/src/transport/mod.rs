@@ -61,7 +61,8 @@ impl Call {
         self.body(body.to_string().into_bytes())
     }
 
-    /// Makes the agent hold the request for up to `wait`, until the result changes after `index`. Index 0 does not block.
+    /// Makes the agent hold the request until the result changes after `index`, or until `wait` expires. With index 0,
+    /// the request does not block.
     ///
     /// Use [`crate::BlockingQuery`] unless the index is tracked elsewhere.
     pub fn blocking(self, index: u64, wait: Duration) -> Self {
@@ -122,7 +123,7 @@ impl RawResponse {
     /// Requires status 200 and decodes the body.
     ///
     /// # Errors
-    /// [`Error::Status`] or [`Error::Decode`].
+    /// Returns [`Error::Status`] for any other status, and [`Error::Decode`] if the body cannot be decoded.
     pub fn json<T: DeserializeOwned>(&self) -> Result<T, Error> {
         self.require_status_200()?;
         serde_json::from_slice(&self.body)
@@ -132,7 +133,8 @@ impl RawResponse {
     /// Decodes the body as [`RawResponse::json`] does, but returns `None` for status 404 and for a `null` body.
     ///
     /// # Errors
-    /// [`Error::Status`] or [`Error::Decode`].
+    /// Returns [`Error::Status`] for a status other than 200 or 404, and [`Error::Decode`] if the body cannot be
+    /// decoded.
     pub fn optional<T: DeserializeOwned>(&self) -> Result<Option<T>, Error> {
         if self.status == 404 { Ok(None) } else { self.json() }
     }

@@ -1,7 +1,8 @@
 //! The site and rollout types with the fields that they had in version 0.7.
 //!
-//! A new public field would break programs that build one of these types or match all of its fields, so these types
-//! never change. They still encode requests and decode responses. Each names the type that has all current fields.
+//! These types never change, because a new public field would break programs that construct them or match all of their
+//! fields. They can still encode requests and decode responses. The documentation of each type links to its counterpart
+//! with all current fields.
 
 #![expect(missing_docs, reason = "the current types document the fields")]
 
@@ -91,7 +92,7 @@ pub struct Counts {
 }
 
 impl Counts {
-    /// The number of members, without the untested ones.
+    /// The number of sites in the stage, excluding untested sites.
     pub fn total(&self) -> u32 {
         self.updating + self.healthy + self.unhealthy + self.silent + self.failed
     }

@@ -1,4 +1,4 @@
-//! Tests that the types of 0.7 still exchange JSON with the current API.
+//! Tests that the types of version 0.7 are still compatible with the JSON of the current API.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -10,7 +10,7 @@ use crate::rollout::{
 };
 use crate::site::{ReportDetails, ReportView, SiteDetails, SiteView};
 
-fn convert<T: DeserializeOwned>(value: &impl Serialize) -> T {
+fn convert_via_json<T: DeserializeOwned>(value: &impl Serialize) -> T {
     serde_json::from_value(json!(value)).unwrap()
 }
 
@@ -29,7 +29,7 @@ fn assert_contains(current: &Value, old: &Value) {
 }
 
 #[test]
-fn a_complete_request_of_0_7_compiles_and_decodes_as_the_current_request() {
+fn a_version_0_7_rollout_request_with_all_fields_compiles_and_decodes_as_the_current_type() {
     let request = RolloutRequest {
         revision: 2,
         base: 1,
@@ -39,16 +39,16 @@ fn a_complete_request_of_0_7_compiles_and_decodes_as_the_current_request() {
         failures: "1".into(),
         on_failure: "halt".into(),
     };
-    assert_eq!(json!(convert::<StartRollout>(&request)), json!(request));
+    assert_eq!(json!(convert_via_json::<StartRollout>(&request)), json!(request));
 }
 
 #[test]
-fn the_rollout_types_of_0_7_decode_current_responses() {
+fn current_rollout_responses_can_be_decoded_with_the_types_of_version_0_7() {
     let counts = StageCounts { healthy: 3, untested: 1, ..StageCounts::default() };
     let stages = vec![StageDetails { name: "4".into(), sites: 4, counts }];
     let rollout = RolloutDetails { id: 7, stages, emergency: true, ..RolloutDetails::default() };
     let current = DeliveryStatus { stable: 1, rollout: Some(rollout), hold: None };
-    let old: RolloutStatus = convert(&current);
+    let old: RolloutStatus = convert_via_json(&current);
     assert_contains(&json!(current), &json!(old));
 
     let RolloutStatus { stable: 1, rollout: Some(RolloutView { id: 7, stages, .. }) } = old else { panic!("{old:?}") };
@@ -57,10 +57,10 @@ fn the_rollout_types_of_0_7_decode_current_responses() {
 }
 
 #[test]
-fn the_site_types_of_0_7_decode_current_responses() {
+fn current_site_responses_can_be_decoded_with_the_types_of_version_0_7() {
     let report = Some(ReportDetails { applied_revision: 3, can_revert: true, ..ReportDetails::default() });
     let current = SiteDetails { name: "shop".into(), bytes_this_month: Some(9), report, ..SiteDetails::default() };
-    let old: SiteView = convert(&current);
+    let old: SiteView = convert_via_json(&current);
     assert_contains(&json!(current), &json!(old));
     assert!(matches!(old.report, Some(ReportView { applied_revision: 3, .. })));
 }

@@ -1,7 +1,8 @@
 //! Watch handlers: a script that reads the result on standard input, or an HTTP request with the result as its body.
 //!
-//! A handler finishes before the watch queries again. When the agent stops a watch, it kills the handler's process
-//! group. The `watch` command forwards the signal instead, and does not wait for the handler.
+//! A watch waits for its handler to finish before it sends the next query. When the agent stops a watch, the agent
+//! kills the handler's process group. The `watch` command behaves differently: it forwards a shutdown signal to the
+//! handler, and does not wait for the handler to exit.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -85,7 +86,7 @@ impl Handler {
     pub fn name(&self) -> String {
         match self {
             Handler::Script(script) => script.args.join(" "),
-            // The path of a webhook URL is a secret.
+            // Log only the URL's origin, because the path of a webhook URL is a secret.
             Handler::Http(target) => agent_core::secret::url_origin(&target.url),
         }
     }
@@ -117,8 +118,8 @@ impl HttpTarget {
         Ok(HttpTarget { url, method: method.unwrap_or_else(|| "POST".to_owned()), header, timeout, skip_verify })
     }
 
-    /// Builds an HTTP health check whose request sends `body` to the target. If the check passes, the body was
-    /// delivered.
+    /// Describes the handler's request as an HTTP health check that sends `body` to the target. If the check passes,
+    /// the body was delivered.
     pub fn request(&self, index: u64, body: String) -> CheckSpec {
         let mut header = self.header.clone();
         header.insert("Content-Type".to_owned(), vec!["application/json".to_owned()]);
@@ -173,8 +174,8 @@ impl Script {
         let (mut output, mut errors) = (Vec::new(), Vec::new());
         let (status, (), ()) = tokio::join!(
             feed(&mut child, input),
-            drain_and_capture_start(stdout, &mut output),
-            drain_and_capture_start(stderr, &mut errors)
+            drain_and_capture_prefix(stdout, &mut output),
+            drain_and_capture_prefix(stderr, &mut errors)
         );
         group.detach();
         output.extend(errors);
@@ -230,7 +231,7 @@ pub async fn feed(child: &mut Child, input: &[u8]) -> io::Result<ExitStatus> {
     let stdin = child.stdin.take();
     let fed = async {
         if let Some(mut stdin) = stdin {
-            // A script may exit without reading all of its input.
+            // Ignore a write error, because a script may exit without reading all of its input.
             let _ = stdin.write_all(input).await;
         }
     };
@@ -239,7 +240,7 @@ pub async fn feed(child: &mut Child, input: &[u8]) -> io::Result<ExitStatus> {
 }
 
 /// Drains the output stream so that the script never blocks, and stores only the start of the output.
-async fn drain_and_capture_start(from: Option<impl AsyncRead + Unpin>, kept: &mut Vec<u8>) {
+async fn drain_and_capture_prefix(from: Option<impl AsyncRead + Unpin>, kept: &mut Vec<u8>) {
     let Some(mut from) = from else { return };
     let mut chunk = [0; 1024];
     while let Ok(size) = from.read(&mut chunk).await {
@@ -267,7 +268,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_script_finishes_even_if_it_prints_a_lot_and_never_reads_its_input() {
+    async fn a_script_with_large_output_and_unread_input_does_not_deadlock() {
         let ran = shell_script("yes | head -c 1000000").run(None, &[b'x'; 1_000_000]).await.expect("sh is there");
         assert_eq!((ran.output.len(), ran.code), (OUTPUT_BYTES_MAX, Some(0)));
     }
@@ -300,7 +301,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_missing_executable_is_reported_with_gos_message() {
+    async fn a_missing_executable_is_reported_with_the_same_message_as_in_go() {
         let missing = |program: &str| Script { args: vec![program.to_owned()], shell: false };
         let error = missing("/nope").run(None, b"").await.expect_err("it is not there");
         assert_eq!(error, "fork/exec /nope: no such file or directory");

@@ -1,7 +1,7 @@
 //! Watches: blocking queries that run a handler whenever their result changes.
 //!
-//! A [`Plan`] describes the query and a [`Handler`] the script or HTTP request. Both the agent's `watches` blocks and
-//! the `watch` command use them.
+//! A [`Plan`] describes the query, and a [`Handler`] describes the script or HTTP request. Both the agent's `watches`
+//! blocks and the `watch` command use these types.
 
 mod handler;
 mod plan;

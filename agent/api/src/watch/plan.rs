@@ -44,7 +44,7 @@ pub enum Kind {
     ConnectLeaf(String),
     /// The sites of a hub.
     Sites {
-        /// Only the sites with this service; empty for all.
+        /// Restricts the watch to the sites that have this service; empty for all sites.
         service: String,
         /// Whether to include only failing sites. If `service` is set, this selects the sites where that service is
         /// failing.
@@ -120,7 +120,8 @@ impl Plan {
             | Kind::ServiceChecks(_)
             | Kind::Checks(_)
             | Kind::Sites { .. } => fields.take_string("filter")?,
-            // Other watch types leave `filter` unread, so it is rejected as an unknown field.
+            // The other watch types do not support `filter`. The field stays in `fields`, so it is later rejected as
+            // unknown.
             _ => String::new(),
         };
         Ok(Plan { kind, datacenter, token, stale, filter })

@@ -1,14 +1,14 @@
-//! The state of a watch: which responses are changes, and the backoff after failures.
+//! The state of a watch: detects whether a response contains a change, and computes the backoff after failures.
 
 use std::time::Duration;
 
 use serde_json::Value;
 
-/// The backoff after the first failure. It grows with the square of the failure count.
-const RETRY_BASE: Duration = Duration::from_secs(5);
+/// The backoff after the first failure. Later backoffs grow with the square of the failure count.
+const RETRY_BACKOFF_BASE: Duration = Duration::from_secs(5);
 
 /// The maximum backoff.
-const RETRY_MAX: Duration = Duration::from_secs(180);
+const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(180);
 
 /// Decides which results of a watch reach its handler.
 #[derive(Clone, Debug, Default)]
@@ -50,7 +50,7 @@ impl WatchState {
 
 /// The delay after consecutive failures, as in Consul.
 pub(super) fn backoff(failures: u32) -> Duration {
-    RETRY_BASE.saturating_mul(failures.saturating_mul(failures)).min(RETRY_MAX)
+    RETRY_BACKOFF_BASE.saturating_mul(failures.saturating_mul(failures)).min(RETRY_BACKOFF_MAX)
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! `acl`, `login` and `logout`: manage tokens, policies, roles, auth methods and binding rules.
 //!
-//! A [`RecordKind`] describes how records of one type are named, looked up and printed. Each type has its own file. Flags,
-//! output and exit codes match Consul's.
+//! A [`RecordKind`] describes how records of one type are named, looked up and printed. Each type has its own file.
+//! Flags, output and exit codes match Consul's.
 
 mod binding_rule;
 mod expanded_token;
@@ -163,7 +163,7 @@ impl RecordKind {
         }
         let all = client.fetch_json(Call::new("GET", self.all))?;
         // The IDs of both built-in policies start with zeros. Skip the read-only policy, so that a prefix of zeros
-        // still selects global-management.
+        // unambiguously selects the `global-management` policy.
         let is_candidate = |id: &String| id.starts_with(prefix) && (self.name != "policy" || id != READ_ONLY_POLICY_ID);
         let mut found = json_array_items(&all).iter().map(|one| json_field_text(one, self.id)).filter(is_candidate);
         match (found.next(), found.next()) {
@@ -228,8 +228,8 @@ fn link_fields_from_flags(run: &Invocation, client: &Client) -> Result<Map<Strin
     link_fields_from_prefixed_flags(run, client, "")
 }
 
-/// Returns the policies, roles and identities named by the flags with the prefix `family`, such as `append-`. The
-/// result has the format of [`link_fields_from_flags`].
+/// Returns the policies, roles and identities named by one family of flags. `family` is the common prefix of those
+/// flags, such as `append-`. The result has the same format as the result of [`link_fields_from_flags`].
 fn link_fields_from_prefixed_flags(
     run: &Invocation,
     client: &Client,

@@ -25,9 +25,9 @@ pub(super) struct RecordKind {
     pub order: &'static [&'static str],
     /// Formats a record as text, alone or as a list item.
     pub lines: fn(&Value, Verbosity) -> String,
-    /// A function that adds the fields that the API omits but the output must show.
+    /// Adds the fields that the output must show but the API omits.
     pub complete: fn(&mut Value, listed: bool),
-    /// Whether an empty line follows a single record.
+    /// Whether to print an empty line after a record that is not part of a list.
     pub has_space: bool,
 }
 

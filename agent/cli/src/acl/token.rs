@@ -253,8 +253,9 @@ fn update(run: &mut Invocation) -> Result<(), Failure> {
         "merge-templated-policies",
     ];
     let appended = link_fields_from_prefixed_flags(run, &client, "append-")?;
-    // Earlier Consul versions remove any policies, roles and identities that the flags do not mention. Versions with
-    // `-accessor-id` and `-append-*` keep them, so those flags select the newer behavior.
+    // Earlier Consul versions remove any policies, roles and identities that the flags do not mention. Newer versions
+    // keep them. Only the newer versions have the `-accessor-id` and `-append-*` flags, so using one of these flags
+    // selects the newer behavior.
     let keeps_unspecified = run.flags.is_set("accessor-id") || !appended.is_empty();
     for (member, merge) in LINK_FIELDS.into_iter().zip(merges) {
         if links.contains_key(member) && appended.contains_key(member) {

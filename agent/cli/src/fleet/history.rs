@@ -8,7 +8,7 @@ use crate::command::{COMMAND_DEFAULTS, Command, Failure, Invocation};
 use crate::fleet::site::{FORMAT, print, request_json, with_flag_as_query_parameter};
 use crate::table::format_columns;
 
-/// The number of an event's sites that the table lists, unless `-site` selects one.
+/// The maximum number of sites that the table lists for one event. The limit does not apply if `-site` is set.
 const SITES_SHOWN_MAX: usize = 5;
 
 /// This module's entries in the command table.

@@ -1,4 +1,5 @@
-//! The hold on delivery that follows a restore: its plan, and `rollout confirm`.
+//! Shows the delivery hold that follows a restore of the hub, and implements `rollout confirm`, which ends the hold.
+//! The hold's plan is a table that shows how confirming would affect the sites.
 
 use std::collections::BTreeMap;
 
@@ -32,7 +33,7 @@ pub const COMMANDS: &[Command] = &[Command {
 ///
 /// # Errors
 /// The request failed.
-pub fn fetch_hold(run: &Invocation) -> Result<Option<HoldView>, Failure> {
+pub fn fetch_delivery_hold(run: &Invocation) -> Result<Option<HoldView>, Failure> {
     let response = run.client()?.send(Call::get("/v1/fleet/rollout/hold"));
     // A hub of version 0.7 lacks the route, and responds with status 404.
     let hold = response.and_then(|response| Ok(response.optional()?));
@@ -57,7 +58,7 @@ fn confirm_named_revision(run: &mut Invocation) -> Result<(), Failure> {
     confirm(run, text.parse().map_err(invalid)?)
 }
 
-/// Formats a hold with its plan and the commands that end it.
+/// Formats a hold, including its plan and the commands that end the hold.
 pub(super) fn format_hold(hold: &HoldView) -> String {
     let HoldView { since, stable, canceled, sites } = hold;
     let canceled = canceled.map(|revision| format!(" The restore canceled the rollout of revision {revision}."));
@@ -67,12 +68,12 @@ pub(super) fn format_hold(hold: &HoldView) -> String {
          {}\n\n{}\
          Apply the current directory with `lictor fleet apply`, or run `lictor rollout confirm {stable}`.",
         canceled.unwrap_or_default(),
-        format_plan(sites).trim_end(),
+        format_confirmation_effects(sites).trim_end(),
         format_lost_labels(sites).unwrap_or_default()
     )
 }
 
-/// Lists the commands that repeat the label changes that the restore has lost, if there are any.
+/// Lists the commands that reapply the label changes lost in the restore. Returns `None` if no changes were lost.
 fn format_lost_labels(sites: &[HeldSite]) -> Option<String> {
     let relabeled: Vec<&HeldSite> = sites.iter().filter(|site| !site.lost_label_changes.is_empty()).collect();
     let mut lines =
@@ -93,7 +94,7 @@ pub fn relabel_command(site: &HeldSite) -> String {
 }
 
 /// Formats one row for each group of sites with the same effect, status and revision.
-fn format_plan(sites: &[HeldSite]) -> String {
+fn format_confirmation_effects(sites: &[HeldSite]) -> String {
     let mut groups: BTreeMap<_, Vec<&str>> = BTreeMap::new();
     for site in sites {
         groups.entry((site.effect, site.status.name(), site.applied_revision)).or_default().push(&site.name);

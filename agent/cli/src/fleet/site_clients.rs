@@ -1,4 +1,4 @@
-//! The parts of `site approve`, `site remove` and `site read` for the client agents that join a site through the hub.
+//! Implements `site approve`, `site remove` and `site read` for client agents that join a site through the hub.
 
 use agent_api::site::SiteClientView;
 use agent_compat::goflag::FlagSpec;
@@ -12,8 +12,9 @@ const PATH: &str = "/v1/sites/clients";
 pub(super) const NODE: FlagSpec =
     FlagSpec::value("node", "name", "Act on this client agent of the site instead of on the site itself.");
 
-/// Sends a change of the node in `-node`. Returns the site's name, the node's name and the site's client agents.
-fn change(
+/// Sends a request that changes the client agent named by `-node`. Returns the site's name, the node's name and the
+/// site's client agents.
+fn send_client_agent_change(
     run: &Invocation,
     method: &'static str,
     action: &str,
@@ -30,7 +31,7 @@ fn change(
 }
 
 pub(super) fn approve(run: &mut Invocation) -> Result<(), Failure> {
-    let (site, node, clients) = change(run, "PUT", "approving the client agent")?;
+    let (site, node, clients) = send_client_agent_change(run, "PUT", "approving the client agent")?;
     let approved = clients.iter().find(|client| client.node.eq_ignore_ascii_case(&node) && client.status == "admitted");
     let fingerprint = approved.map(|client| client.fingerprint.as_str()).unwrap_or_default();
     run.print_line(&format!("Approved device {fingerprint} as client agent {node} of site {site}"));
@@ -38,13 +39,13 @@ pub(super) fn approve(run: &mut Invocation) -> Result<(), Failure> {
 }
 
 pub(super) fn remove(run: &mut Invocation) -> Result<(), Failure> {
-    let (site, node, _) = change(run, "DELETE", "removing the client agent")?;
+    let (site, node, _) = send_client_agent_change(run, "DELETE", "removing the client agent")?;
     let device = run.flags.last("fingerprint").map(|prefix| format!("device {prefix} of ")).unwrap_or_default();
     run.print_line(&format!("Removed {device}client agent {node} from site {site}"));
     Ok(())
 }
 
-/// Reads the client agents of a site. A hub of version 0.7 has none.
+/// Reads the client agents of a site. Returns an empty list if the hub runs version 0.7, which lacks the endpoint.
 pub(super) fn list(run: &Invocation, site: &str) -> Result<Vec<SiteClientView>, Failure> {
     let failure = |error: String| Failure::new(format!("Error reading the site's client agents: {error}"));
     let response = run.client()?.send(call_with_escaped_name("GET", PATH, site)).map_err(failure)?;

@@ -15,7 +15,7 @@ use crate::fleet::site::{
 
 const NODE: FlagSpec = FlagSpec::value("node", "name", "Query only this node of the site.");
 
-/// The start of the response of a hub that does not know an endpoint below `/v1/site/NAME/agent/`.
+/// The prefix of a hub's response to a request for an unknown endpoint under `/v1/site/NAME/agent/`.
 const UNKNOWN_ENDPOINT_RESPONSE: &[u8] = b"a site offers only";
 
 /// This module's entries in the command table.
@@ -53,7 +53,7 @@ pub const COMMANDS: &[Command] = &[
 fn print_logs(run: &mut Invocation) -> Result<(), Failure> {
     let since = run.flags.last("since").unwrap_or("1h");
     duration::parse_ms(since).map_err(|error| Failure::new(format!("Invalid -since: {error}")))?;
-    let nodes = fetch(run, site_call(run, "logs")?.with("max-age", since))?;
+    let nodes = fetch(run, site_diagnostics_call(run, "logs")?.with("max-age", since))?;
     print(run, &nodes, |nodes| format_nodes(nodes, log_lines))?;
     match nodes.iter().all(|node| node.error.is_empty()) {
         true => Ok(()),
@@ -73,7 +73,7 @@ fn run_doctor(run: &mut Invocation) -> Result<(), Failure> {
 
 fn print_findings(run: &mut Invocation) -> Result<Vec<NodeDiagnostics>, Failure> {
     let omitted = doctor::skipped_checks(run)?;
-    let mut nodes = fetch(run, site_call(run, "doctor")?)?;
+    let mut nodes = fetch(run, site_diagnostics_call(run, "doctor")?)?;
     for node in &mut nodes {
         node.problems.retain(|problem| !omitted.contains(&problem.check));
         node.skipped.retain(|skipped| !omitted.contains(&skipped.check));
@@ -82,7 +82,7 @@ fn print_findings(run: &mut Invocation) -> Result<Vec<NodeDiagnostics>, Failure>
     Ok(nodes)
 }
 
-fn site_call(run: &Invocation, endpoint: &str) -> Result<Call, Failure> {
+fn site_diagnostics_call(run: &Invocation, endpoint: &str) -> Result<Call, Failure> {
     let site = only_positional_argument(run, "site name")?;
     Ok(with_flag_as_query_parameter(
         run,
@@ -105,7 +105,11 @@ fn format_nodes(nodes: &[NodeDiagnostics], body: fn(&NodeDiagnostics) -> Vec<Str
     let mut lines = Vec::new();
     for diagnostics in nodes {
         let NodeDiagnostics { node, version, release, error, truncated, .. } = diagnostics;
-        lines.push(format!("==> {node}{}{}", labeled(", lictor ", version), labeled(", release ", release)));
+        lines.push(format!(
+            "==> {node}{}{}",
+            with_label_if_nonempty(", lictor ", version),
+            with_label_if_nonempty(", release ", release)
+        ));
         lines.extend(truncated.then(|| "Size limits have removed a part of this node's output.".to_owned()));
         lines.extend(if error.is_empty() { body(diagnostics) } else { vec![format!("ERROR: {error}")] });
         lines.push(String::new());
@@ -113,14 +117,15 @@ fn format_nodes(nodes: &[NodeDiagnostics], body: fn(&NodeDiagnostics) -> Vec<Str
     lines.iter().map(|line| line.replace(char::is_control, " ")).collect::<Vec<_>>().join("\n")
 }
 
-fn labeled(label: &str, value: &str) -> String {
+fn with_label_if_nonempty(label: &str, value: &str) -> String {
     if value.is_empty() { String::new() } else { format!("{label}{value}") }
 }
 
 fn log_lines(node: &NodeDiagnostics) -> Vec<String> {
     let mut lines = Vec::new();
     for Crash { age_ms, version, reason, omitted, lines: last_lines } in &node.crashes {
-        let (age, version) = (duration::format_ms(age_ms - age_ms % 1000), labeled(" of lictor ", version));
+        let (age, version) =
+            (duration::format_ms(age_ms - age_ms % 1000), with_label_if_nonempty(" of lictor ", version));
         lines.extend((*omitted > 0).then(|| format!("Crashes that are not shown: {omitted}")));
         lines.push(format!("CRASH{version}, restarted {age} ago: {reason}"));
         lines.extend(last_lines.iter().map(|line| format!("  | {line}")));
@@ -142,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_node_has_a_section_without_control_characters() {
+    fn diagnostics_are_printed_per_node_and_without_control_characters() {
         let nodes: Vec<NodeDiagnostics> = serde_json::from_str(
             r#"[{"Node": "a", "Version": "0.8.0", "Release": "r2", "Lines": ["x\u001b[2J\n==> b"],
                  "Crashes": [{"AgeMs": 61500, "Reason": "killed", "Lines": ["last"]}]},

@@ -52,7 +52,7 @@ fn forward(run: &mut Invocation) -> Result<(), Failure> {
     let (site, target) = (site.clone(), target.parse::<Target>().map_err(Failure::new)?);
     let limit = run.flags.last("time-limit").map_or(Ok(TIME_LIMIT_DEFAULT), parse_time_limit).map_err(Failure::new)?;
     let (listen, client) = (listen_address(run)?, run.client()?);
-    let forward = Forward { client: &client, site, target, deadline: Instant::now() + limit };
+    let forward = SiteForwarder { client: &client, site, target, deadline: Instant::now() + limit };
     client.wait_for(async {
         let work = async {
             match listen {
@@ -60,7 +60,8 @@ fn forward(run: &mut Invocation) -> Result<(), Failure> {
                 None => forward.serve_stdio().await,
             }
         };
-        // The hub closes its connections at the same time, which must not look like a normal end.
+        // The hub also closes the forwarded connections at the deadline, which would look like a normal end of the
+        // session. Therefore treat any result at or after the deadline as a timeout.
         let ended = timeout_at(forward.deadline, work).await.ok().filter(|_| Instant::now() < forward.deadline);
         ended.unwrap_or_else(|| Err(Failure::new("The time limit was reached. For more time, use -time-limit.")))
     })
@@ -73,7 +74,7 @@ fn listen_address(run: &Invocation) -> Result<Option<SocketAddr>, Failure> {
         (None, true) => Ok(None),
         (None, false) if is_pipe(io::stdin().as_fd()) && is_pipe(io::stdout().as_fd()) => Ok(None),
         (text, false) => {
-            // The port has no authentication, so other hosts must not reach it.
+            // Accept only loopback addresses. The port has no authentication, so other hosts must not reach it.
             let address = text.unwrap_or("127.0.0.1:0").parse::<SocketAddr>().ok();
             let address = address.filter(|address| address.ip().is_loopback()).map(Some);
             address.ok_or_else(|| Failure::new("-listen must be a loopback address and a port, as in 127.0.0.1:2222"))
@@ -86,15 +87,15 @@ fn is_pipe(descriptor: BorrowedFd<'_>) -> bool {
     metadata.is_ok_and(|metadata| metadata.file_type().is_fifo() || metadata.file_type().is_socket())
 }
 
-struct Forward<'a> {
+struct SiteForwarder<'a> {
     client: &'a Client,
     site: String,
     target: Target,
     deadline: Instant,
 }
 
-impl Forward<'_> {
-    /// Opens one connection to the target, for the time that is left.
+impl SiteForwarder<'_> {
+    /// Opens one connection to the target. The connection's time limit is the time that remains until the deadline.
     async fn connect(&self) -> Result<Box<dyn Stream>, Failure> {
         let left = self.deadline.saturating_duration_since(Instant::now()).max(Duration::from_millis(1));
         let call = call_with_escaped_name("PUT", "/v1/sites/forward", &self.site)
@@ -118,7 +119,8 @@ impl Forward<'_> {
     /// Runs until the target ends its output.
     async fn serve_stdio(&self) -> Result<(), Failure> {
         let (mut from_target, to_target) = tokio::io::split(self.connect().await?);
-        // The target's last output is still wanted if the target no longer reads, so the result is ignored.
+        // Ignore the result of this task. Even if the target stops reading its input, its remaining output must still
+        // be copied.
         spawn(send_standard_input(to_target));
         let copied = tokio::io::copy(&mut from_target, &mut tokio::io::stdout()).await;
         copied.map(drop).map_err(|error| self.failure(error))
@@ -128,14 +130,14 @@ impl Forward<'_> {
     async fn serve_port(&self, run: &mut Invocation<'_>, address: SocketAddr) -> Result<(), Failure> {
         let failed = |error: io::Error| Failure::new(format!("Error listening on {address}: {error}"));
         let listener = TcpListener::bind(address).await.map_err(failed)?;
-        // A test connection reports a refusal now, and not only to the first client.
+        // Open a test connection, so that a refusal is reported at startup and not only when the first client connects.
         let mut test = self.connect().await?;
         test.shutdown().await.map_err(|error| self.failure(error))?;
         drop(test);
         let (mut signals, mut connections) = (Signals::listen()?, FuturesUnordered::new());
         let local = listener.local_addr().map_err(failed)?;
         run.print_line(&format!("Forwarding {local} to {} at {}", self.target, self.site));
-        // A closed pipe does not end the command.
+        // Ignore a write error, so that a closed pipe does not end the command.
         let _ = run.out.flush();
         loop {
             tokio::select! {
@@ -158,7 +160,8 @@ impl Forward<'_> {
     }
 }
 
-/// Copies standard input to the target. A thread reads it, because a read by the runtime would delay the exit.
+/// Copies standard input to the target. A dedicated thread reads the input, because a pending read in the Tokio runtime
+/// would delay the exit of the process.
 async fn send_standard_input(mut to_target: impl AsyncWrite + Unpin) -> io::Result<()> {
     let (tx, mut rx) = mpsc::channel::<Vec<u8>>(1);
     std::thread::Builder::new().spawn(move || {

@@ -1,4 +1,5 @@
-//! The `site` commands that show what sites report: `list`, `read`, `summary`, and the pass-through to one site.
+//! The `site` commands that show what sites report: `list`, `read`, `summary`, and the commands that query one site
+//! through the hub, such as `site metrics`.
 
 use agent_api::site::{
     DeviceView, FleetSummary, Problem, RejectedRevision, ReportDetails, SiteClientView, SiteDetails, format_megabytes,
@@ -156,13 +157,15 @@ fn describe_problem(Problem { kind, node, service, name, .. }: &Problem) -> Stri
     }
 }
 
-/// The revision that the site has rejected without having applied it.
+/// Returns the revision that the site has rejected, unless the site first applied that revision and then reverted it.
 fn rejection(report: &ReportDetails) -> Option<&RejectedRevision> {
     let reverted = report.reverted.as_ref().map(|reverted| reverted.revision);
     report.rejected.as_ref().filter(|rejected| Some(rejected.revision) != reverted)
 }
 
-/// Describes a revert. While the site holds the revision back, the rejection also tells whether it will try again.
+/// Describes the revision that the site has reverted automatically. If the site still rejects that revision, the
+/// description uses the rejection's message, because that message also says whether the site will try the revision
+/// again.
 fn describe_revert(report: &ReportDetails) -> Option<String> {
     let reverted = report.reverted.as_ref()?;
     let held = report.rejected.as_ref().filter(|rejected| rejected.revision == reverted.revision);

@@ -15,10 +15,12 @@ pub(super) fn list_traffic(run: &mut Invocation) -> Result<(), Failure> {
     sites.retain(|site| site.device.is_some());
     sites.sort_by_key(|site| Reverse(site.bytes_this_month));
     let header = ["Site", "Status", "Transport", "Keepalive", "This month"].map(String::from).to_vec();
-    print(run, &sites, |sites| format_columns(&[header].into_iter().chain(sites.iter().map(row)).collect::<Vec<_>>()))
+    print(run, &sites, |sites| {
+        format_columns(&[header].into_iter().chain(sites.iter().map(traffic_table_row)).collect::<Vec<_>>())
+    })
 }
 
-fn row(site: &SiteDetails) -> Vec<String> {
+fn traffic_table_row(site: &SiteDetails) -> Vec<String> {
     let cells = [
         Some(site.name.clone()),
         Some(site.status.name().to_owned()),

@@ -1,4 +1,4 @@
-//! `site window`: manages the maintenance windows of a hub, and describes what waits for them.
+//! `site window`: manages the maintenance windows of a hub, and describes the sites that are waiting for a window.
 
 use std::collections::BTreeMap;
 
@@ -145,7 +145,7 @@ pub(crate) fn describe_site_window(SiteWindowView { name, opens, error, .. }: &S
     }
 }
 
-/// Returns the note in `site list` for a window that delays a change or cannot open.
+/// Returns the note that `site list` shows if a window delays a change or cannot open.
 pub(crate) fn site_window_note(window: &SiteWindowView) -> Option<String> {
     let waiting = if window.waiting { "waiting: " } else { "" };
     (window.waiting || window.error.is_some()).then(|| format!("{waiting}window {}", describe_site_window(window)))

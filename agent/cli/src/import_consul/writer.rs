@@ -1,7 +1,8 @@
 //! Writes the records of a Consul snapshot through the HTTP API, so the usual validation applies.
 //!
-//! Existing records are updated, so an import can be repeated. A rejected record does not stop the others. Links are
-//! resolved by ID: the name in a link may be outdated, or belong to another record by now.
+//! Existing records are updated, so an import can be repeated. If a record is rejected, the import continues with the
+//! remaining records. A link to a policy or role is resolved by ID, because the name in the link may be outdated or may
+//! since have been given to another record.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -105,7 +106,8 @@ pub fn import(client: &Client, saved: &ConsulState, progress: &Progress) -> Resu
 struct Writer<'a> {
     client: &'a Client,
     progress: &'a Progress,
-    /// The local ID of each record, by the record's API path and its ID in Consul; `None` for a rejected record.
+    /// Maps each record's API path and Consul ID to the record's ID in this cluster, or to `None` if the record was
+    /// rejected.
     ids: BTreeMap<(&'static str, String), Option<String>>,
     report: Report,
 }
@@ -141,7 +143,8 @@ impl Writer<'_> {
             [json_array_items(&existing), records].map(|records| records.iter().map(id).collect());
         let others = json_array_items(&existing).iter().filter(|record| !imported_ids.contains(&id(record)));
         let others: BTreeMap<_, _> = others.filter_map(|record| Some((kind.unique_key(record)?, id(record)))).collect();
-        // Updates come first, because a renamed record frees its old name for a new record.
+        // Update existing records before creating new ones, because renaming a record frees its old name for a new
+        // record.
         let mut records: Vec<&Value> = records.iter().collect();
         records.sort_by_key(|record| !existing_ids.contains(&id(record)));
         for record in records {
@@ -169,8 +172,8 @@ impl Writer<'_> {
     ) -> Result<Option<String>, String> {
         let label = kind.describe_record(&record);
         if let Err(missing) = self.resolve_links(&mut record, &label) {
-            // Reject this record too. The linked record may contain a deny rule, so dropping the link could grant extra
-            // permissions.
+            // A linked record was rejected, so reject this record too. The linked record may contain a deny rule, so
+            // dropping the link could grant extra permissions.
             self.report.rejected.push(format!("Rejected {label}: it depends on {missing}, which was also rejected"));
             return Ok(None);
         }
@@ -267,8 +270,8 @@ impl Writer<'_> {
                 self.progress.advance(batch.len());
                 continue;
             }
-            // Write the keys one by one: a key may be too large for a transaction, or may have caused the transaction
-            // to fail.
+            // Fall back to writing the keys one by one. Either the batch is a single key, which may be too large for a
+            // transaction, or the transaction failed, possibly because of one key.
             for KvEntry { key, value, flags } in batch {
                 let call = Call::new("PUT", format!("/v1/kv/{}", escape_path(key))).with("flags", flags.to_string());
                 self.write(call.body(value.clone()), &format!("key {key:?}"))?;
@@ -287,7 +290,7 @@ impl Writer<'_> {
             Err(error) if reason.is_denial() || reason.is_temporary() => {
                 return Err(format!("Error importing {label}: {error}"));
             }
-            // This happens if the Consul cluster and this cluster were configured with the same management token.
+            // This error occurs if the Consul cluster and this cluster were configured with the same management token.
             Err(_) if reason == Rejection::SecretInUse => {
                 self.report.remarks.push(format!("Skipped {label}: an existing token has the same secret"));
             }

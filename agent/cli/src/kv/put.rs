@@ -25,7 +25,8 @@ pub fn put(run: &mut Invocation) -> Result<(), Failure> {
     }
     let data = if flags.bool("base64") {
         let undecodable = |error: String| Failure::new(format!("Error! Cannot base 64 decode data: {error}"));
-        // The value is binary, but its base64 form is text and may have been saved as UTF-16 or with a BOM.
+        // Decode the input as text first, because the base64 string may have been saved as UTF-16 or with a byte order
+        // mark (BOM).
         let text = agent_compat::text::decode(&data).map_err(|error| undecodable(error.to_string()))?;
         base64::decode(text.as_bytes()).map_err(undecodable)?
     } else {
@@ -43,12 +44,12 @@ pub fn put(run: &mut Invocation) -> Result<(), Failure> {
         (false, false, false) => Condition::Always,
     };
     let result = write(run, |kv| kv.put_with(&key, data, flags.uint("flags"), condition));
-    run.print_line(&write_result_message(&key, condition, result).map_err(Failure::new)?);
+    run.print_line(&format_write_result(&key, condition, result).map_err(Failure::new)?);
     Ok(())
 }
 
 /// Consul's message for the result of a write.
-fn write_result_message(key: &str, condition: Condition, result: Result<bool, String>) -> Result<String, String> {
+fn format_write_result(key: &str, condition: Condition, result: Result<bool, String>) -> Result<String, String> {
     match (result, condition) {
         (Ok(true), Condition::Acquire(_)) => Ok(format!("Success! Lock acquired on: {key}")),
         (Ok(true), Condition::Release(_)) => Ok(format!("Success! Lock released on: {key}")),

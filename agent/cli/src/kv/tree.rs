@@ -4,7 +4,7 @@
 
 use ::base64::prelude::{BASE64_STANDARD, Engine};
 use agent_api::kv::Condition;
-use agent_compat::go::{base64, json_error, json_field_error, json_type_error};
+use agent_compat::go::{base64, format_json_field_error, json_error, json_type_error};
 use serde_json::Value;
 
 use super::{load_argument_data, read, write};
@@ -92,7 +92,8 @@ fn parse_entries(data: &[u8]) -> Result<Vec<Entry>, Failure> {
     }
 }
 
-/// Returns the end of an error message, which names one of `count` entries. A single entry needs no name.
+/// Returns an error message suffix that identifies the entry at `index` among `count` entries. The suffix is empty if
+/// there is only one entry.
 fn entry_location(index: usize, count: usize, key: Option<&str>) -> String {
     let key = key.map(|key| format!(", key {key:?}")).unwrap_or_default();
     if count == 1 { String::new() } else { format!(" (entry {} of {count}{key})", index + 1) }
@@ -102,7 +103,7 @@ fn parse_entry(value: &Value) -> Result<Entry, String> {
     let members = value.as_object().ok_or_else(|| json_type_error(value, "impexp.Entry"))?;
     let mut entry = Entry::default();
     for (name, value) in members {
-        let wrong = |field: &str, wanted: &str| json_field_error(value, &format!("Entry.{field}"), wanted);
+        let wrong = |field: &str, wanted: &str| format_json_field_error(value, &format!("Entry.{field}"), wanted);
         // As in Go's decoder, names are case-insensitive and null leaves a field unchanged.
         match (name.to_lowercase().as_str(), value) {
             (_, Value::Null) => {}

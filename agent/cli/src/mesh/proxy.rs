@@ -173,7 +173,8 @@ fn proxy(run: &mut Invocation) -> Result<(), Failure> {
     let level = Level::parse(level).ok_or_else(|| config_error(format!("{level:?} is not a valid log level")))?;
     let options = LogOptions { json: run.flags.bool("log-json"), ..LogOptions::console(level, "proxy") };
     let log = LogStream::install(&options, Arc::new(SystemClock)).map_err(config_error)?;
-    // The client's runtime is single-threaded, but connections should use all cores.
+    // Create a multi-threaded runtime, so that the proxied connections can use all cores. The API client's runtime is
+    // single-threaded.
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(config_error)?;
     let api = client.api();
     let done = runtime.block_on(async {

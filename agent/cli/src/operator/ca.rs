@@ -10,10 +10,10 @@ use crate::fleet::site::{FORMAT, only_positional_argument, print, request_json};
 use crate::table::format_columns;
 
 /// The maximum number of names in one line of output.
-const NAMES_MAX: usize = 10;
+const NAMES_PER_LINE_MAX: usize = 10;
 
-/// The steps that remain after the content of a server's disk was exposed.
-const EXPOSED_SECRETS: &str = "\
+/// The instructions for replacing the secrets that remain at risk after a server's disk was exposed.
+const EXPOSED_SECRETS_INSTRUCTIONS: &str = "\
 The servers' data also contains the following secrets. Replace them now:
   ACL tokens    lictor acl token list, create and delete; agents replace their own node tokens
   Gossip key    lictor keyring -install=NEW, -use=NEW and -remove=OLD, once the stolen host cannot reach port 8301
@@ -103,7 +103,7 @@ pub(crate) fn report_rotation(run: &mut Invocation, list: &CaList, is_compromise
         let nodes = format_names(&list.unrecorded_nodes);
         run.print_line(&format!("Unless they use auto_encrypt, these nodes need a new invitation: {nodes}"));
     }
-    run.print_line(&format!("\n{EXPOSED_SECRETS}"));
+    run.print_line(&format!("\n{EXPOSED_SECRETS_INSTRUCTIONS}"));
 }
 
 fn format_list(list: &CaList) -> String {
@@ -130,7 +130,7 @@ fn format_list(list: &CaList) -> String {
 }
 
 fn format_names(names: &[String]) -> String {
-    match names.split_at_checked(NAMES_MAX) {
+    match names.split_at_checked(NAMES_PER_LINE_MAX) {
         Some((first, rest)) if !rest.is_empty() => format!("{} and {} more", first.join(", "), rest.len()),
         _ => names.join(", "),
     }

@@ -25,8 +25,8 @@ fn secret_prefix_key(secret: &str) -> u64 {
     secret.as_bytes().first_chunk().map_or(0, |bytes| u64::from_ne_bytes(*bytes))
 }
 
-/// Whether two secrets are equal. Compares 8 bytes at a time, because the libc of the static binaries compares byte by
-/// byte.
+/// Whether two secrets are equal. Compares 8 bytes at a time for speed: in the statically linked binaries, libc would
+/// compare byte by byte.
 fn secrets_are_equal(one: &str, other: &str) -> bool {
     let ((one_words, one_rest), (other_words, other_rest)) =
         (one.as_bytes().as_chunks::<8>(), other.as_bytes().as_chunks::<8>());

@@ -1,7 +1,8 @@
 //! Delegated permissions, which are sent over a site connection instead of the caller's token.
 //!
-//! The receiving server gives each request a temporary token, so that all handlers treat it like any other. That token
-//! exists only in this process and only while the request runs. It is enforced even if ACLs are disabled.
+//! The receiving server gives each request a temporary token, so that all handlers treat the request like a local one.
+//! The temporary token exists only in this process and only while the request runs. Its permissions are enforced even
+//! if ACLs are disabled.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,7 +10,7 @@ use std::sync::Arc;
 use agent_core::acl::ResolvedToken;
 use agent_core::acl::node_token::is_granted_by_hub;
 use agent_core::acl::record::Record;
-use agent_core::acl::resolve::{TokenScope, resolve};
+use agent_core::acl::resolve::{TokenResolutionContext, resolve};
 use agent_core::fleet::wire::{Caller, RuleSet};
 use agent_core::replication::records::is_local;
 use agent_core::state::tables::{Collection, Index, UnixMs};
@@ -18,8 +19,8 @@ use parking_lot::MutexGuard;
 
 use super::{AccessControl, TokenPermissions, UnknownToken};
 
-/// The prefix of a temporary token's secret. ACLs are always enforced for a token with this prefix, even after it has
-/// been forwarded to another server.
+/// The prefix of a temporary token's secret. ACLs are always enforced for a token with this prefix, even after the
+/// request has been forwarded to another server.
 const DELEGATED_SECRET_PREFIX: &str = "lictor-delegated:";
 
 /// The prefix of a temporary token's secret if the request started at a site.
@@ -117,7 +118,7 @@ impl AccessControl {
         {
             return Err(UnknownToken);
         }
-        let scope = TokenScope { datacenter: datacenter.to_owned(), default: self.settings.default };
+        let scope = TokenResolutionContext { datacenter: datacenter.to_owned(), default: self.settings.default };
         resolve(&state, secret, self.env.clock.wall_ms(), &scope).map(Some).ok_or(UnknownToken)
     }
 

@@ -1,7 +1,8 @@
 //! Resolves the token of a request to its permissions.
 //!
 //! A server resolves tokens from its own state. A client agent queries a server, and a secondary datacenter without
-//! token replication queries the primary: see `remote`. Both caches are bounded in bytes.
+//! token replication queries the primary: see `remote`. Local and remote results have separate caches, and each cache
+//! is bounded in bytes.
 
 mod cache;
 mod delegation;
@@ -17,7 +18,7 @@ use std::time::Duration;
 
 use agent_core::acl::enforcement::{is_bootstrapped, is_unenforced_since_upgrade};
 use agent_core::acl::node_token::Purpose;
-use agent_core::acl::resolve::{TokenScope, acl_state_index, resolve};
+use agent_core::acl::resolve::{TokenResolutionContext, acl_state_index, resolve};
 use agent_core::acl::rules::{Grant, Kind, Rule};
 use agent_core::acl::token_cache::TokenCache;
 use agent_core::acl::{Default as ByDefault, ResolvedToken};
@@ -36,7 +37,7 @@ pub use agent_core::acl::token_cache::{DownPolicy, Lookup};
 pub use agent_core::secret::Secret;
 pub use agent_http::message::authorize::{PERMISSION_DENIED_MESSAGE, TokenPermissions, UnknownToken};
 pub use delegation::{is_delegated, is_from_site};
-pub use node_tokens::NodeTokenDemand;
+pub use node_tokens::NodeTokenRequestInputs;
 pub use remote::PrimaryDatacenterClient;
 pub use tokens::{AgentTokens, TokenUse};
 
@@ -128,7 +129,7 @@ pub struct AccessControl {
     /// The configured settings.
     pub settings: AccessSettings,
     env: Env,
-    place: TokenScope,
+    place: TokenResolutionContext,
     node: String,
     /// The agent tokens from the configuration.
     configured: ArcSwap<AgentTokens>,
@@ -146,7 +147,7 @@ pub struct AccessControl {
     primary: OnceLock<Box<dyn PrimaryDatacenterClient>>,
     /// Whether this server was just upgraded and is still determining whether the previous version enforced ACLs.
     upgrading: watch::Sender<bool>,
-    /// Whether ACLs are known to be bootstrapped, after which they are always enforced.
+    /// Whether ACLs are known to be bootstrapped. Once bootstrapped, ACLs are always enforced.
     holds: AtomicBool,
 }
 
@@ -167,7 +168,7 @@ impl AccessControl {
     ) -> AccessControl {
         AccessControl {
             env,
-            place: TokenScope { datacenter: datacenter.to_owned(), default: settings.default },
+            place: TokenResolutionContext { datacenter: datacenter.to_owned(), default: settings.default },
             node: node.to_owned(),
             configured: ArcSwap::from_pointee(settings.tokens.clone()),
             set: ArcSwap::from_pointee(set),
@@ -191,8 +192,9 @@ impl AccessControl {
 
     /// The token to use for a purpose; empty for the anonymous token.
     ///
-    /// The node token permits all of the agent's own work, so it precedes the default token, which may not. For DNS, the
-    /// default token decides what callers may see. A node token never replaces the default token itself.
+    /// For the agent's own work, the node token takes precedence over the default token, because the default token may
+    /// lack some of the necessary permissions. For DNS, the default token takes precedence and decides what callers may
+    /// see. `TokenUse::Default` never returns a node token.
     pub fn token(&self, wanted: TokenUse) -> String {
         let issued = |purpose: Purpose| self.issued.tokens.load().get(&purpose).map(str::to_owned);
         let token = match wanted {
@@ -219,10 +221,11 @@ impl AccessControl {
         set.get(wanted).or(configured.get(wanted)).filter(|token| !token.is_empty()).map(str::to_owned)
     }
 
-    /// The tokens that anti-entropy tries for a command, in order. `given` is the token of the service or check, or
-    /// empty.
+    /// Returns the tokens that anti-entropy tries for a command, in order. `given` is the token of the service or
+    /// check, and is empty if there is none.
     ///
-    /// Deregistration starts with the agent token, because the token of a service may be deleted before the service.
+    /// A deregistration tries the agent token first, because a service's token may be deleted before the service is
+    /// deregistered.
     pub fn candidate_tokens_for_command(&self, command: &Command, given: &str) -> Vec<String> {
         let agent = self.token(TokenUse::Agent);
         let own = if given.is_empty() { self.token(TokenUse::Default) } else { given.to_owned() };
@@ -244,19 +247,19 @@ impl AccessControl {
         tokens.set(wanted, token);
         let tokens = Arc::new(tokens);
         self.set.store(Arc::clone(&tokens));
-        self.signal_configured_tokens();
+        self.signal_configured_tokens_changed();
         tokens
     }
 
     /// Applies the tokens of a reloaded configuration.
     pub fn reload(&self, tokens: AgentTokens) {
         self.configured.store(Arc::new(tokens));
-        self.signal_configured_tokens();
+        self.signal_configured_tokens_changed();
     }
 
-    fn signal_configured_tokens(&self) {
+    fn signal_configured_tokens_changed(&self) {
         self.tokens_changed.send_replace(());
-        // The configured tokens decide which node tokens are needed.
+        // Wake the task that requests node tokens, because the configured tokens decide which node tokens are needed.
         self.issued.demand.send_modify(|_| {});
     }
 
@@ -296,7 +299,7 @@ impl AccessControl {
 
     /// Sets whether this server is still determining whether the previous version enforced ACLs. Requests wait while
     /// `upgrading` is true.
-    pub fn set_upgrading(&self, upgrading: bool) {
+    pub fn set_enforcement_check_pending(&self, upgrading: bool) {
         self.upgrading.send_replace(upgrading);
     }
 

@@ -1,5 +1,5 @@
-//! This agent's node tokens, and the signals between their users and the task that requests them. The rules are in
-//! [`agent_core::acl::node_token`].
+//! This agent's node tokens, and the signals that connect the tasks using the tokens to the task that requests the
+//! tokens. The rules are in [`agent_core::acl::node_token`].
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -16,23 +16,24 @@ use tokio::sync::{Mutex, watch};
 
 use super::{AccessControl, TokenUse};
 
-/// The longest wait for current tokens. The caller then continues with the tokens that the agent has.
+/// How long a caller waits for the node tokens to be refreshed. The caller then continues with the tokens that the
+/// agent already has.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What the agent's configuration and its other tasks ask of the task that requests the tokens.
+/// The inputs of the task that requests node tokens. They come from the agent's configuration and from other tasks.
 #[derive(Clone, Debug, Default)]
-pub struct NodeTokenDemand {
+pub struct NodeTokenRequestInputs {
     labels: Labels,
     dns_policy: String,
-    /// The number of the last refresh that was asked for.
+    /// The sequence number of the last requested refresh.
     refresh: u64,
 }
 
 #[derive(Default)]
 pub(super) struct NodeTokenState {
     pub tokens: ArcSwap<NodeTokens>,
-    pub demand: watch::Sender<NodeTokenDemand>,
-    /// The number of the last refresh that has ended.
+    pub demand: watch::Sender<NodeTokenRequestInputs>,
+    /// The sequence number of the last finished refresh.
     refreshed: watch::Sender<u64>,
     grants: Mutex<Option<(Index, Arc<HubGrants>)>>,
 }
@@ -67,7 +68,7 @@ impl AccessControl {
                 tracing::warn!(%error, "could not store the node tokens: a restart will need a server to get them");
             }
         }
-        // The cached permissions could lack a service that the hub has just assigned.
+        // Evict the cached permissions, because they could lack a service that the hub has just assigned.
         tokens.secrets().for_each(|secret| self.remote.lock().evict(secret));
         self.issued.tokens.store(tokens);
         self.tokens_changed.send_replace(());
@@ -88,12 +89,12 @@ impl AccessControl {
     }
 
     /// Subscribes to the events after which the tokens must be requested again.
-    pub fn node_token_demands(&self) -> watch::Receiver<NodeTokenDemand> {
+    pub fn watch_node_token_request_inputs(&self) -> watch::Receiver<NodeTokenRequestInputs> {
         self.issued.demand.subscribe()
     }
 
     /// The tokens to request. A configured token makes the node token for the same purpose unnecessary.
-    pub fn node_token_needs(&self, demand: &NodeTokenDemand) -> Needs {
+    pub fn needed_node_tokens(&self, demand: &NodeTokenRequestInputs) -> Needs {
         let lacks = |wanted| self.token_without_default_fallback(wanted).is_none();
         let lacks_dns_token = lacks(TokenUse::Dns) && lacks(TokenUse::Default);
         Needs {
@@ -105,7 +106,8 @@ impl AccessControl {
         }
     }
 
-    /// Waits until a request that starts after this call has updated the node tokens, or has failed.
+    /// Requests the node tokens again, and waits until that request succeeds or fails. A request that was already in
+    /// flight does not end the wait.
     pub async fn refresh_node_tokens(&self) {
         if self.issued.demand.is_closed() {
             return;
@@ -118,12 +120,14 @@ impl AccessControl {
         let _ = tokio::time::timeout(REFRESH_TIMEOUT, refreshed.wait_for(|ended| *ended >= number)).await;
     }
 
-    /// Ends the waits of [`AccessControl::refresh_node_tokens`] that `demand` covers.
-    pub fn finish_node_token_refresh(&self, demand: &NodeTokenDemand) {
+    /// Wakes the callers of [`AccessControl::refresh_node_tokens`] whose refresh was requested before `demand` was
+    /// read.
+    pub fn finish_node_token_refresh(&self, demand: &NodeTokenRequestInputs) {
         self.issued.refreshed.send_replace(demand.refresh);
     }
 
-    /// Whether the agent has a newer agent token than the one that a server has `rejected`. Asks the servers if needed.
+    /// Whether the current agent token differs from `rejected`, the token that a server has rejected. Refreshes the
+    /// node tokens first if needed.
     pub async fn has_newer_agent_token(&self, rejected: &str) -> bool {
         if self.token(TokenUse::Agent) == rejected && self.token_without_default_fallback(TokenUse::Agent).is_none() {
             self.refresh_node_tokens().await;
@@ -131,8 +135,8 @@ impl AccessControl {
         self.token(TokenUse::Agent) != rejected
     }
 
-    /// On a server, returns the grants of the bundle that was applied at `index`. The requests of all nodes share one
-    /// result of `derive`.
+    /// On a server, returns the grants of the bundle that was applied at `index`. The result of `derive` is cached for
+    /// that index, so that all nodes' requests share it.
     pub async fn hub_grants(&self, index: Index, derive: impl Future<Output = HubGrants>) -> Arc<HubGrants> {
         let mut cached = self.issued.grants.lock().await;
         if let Some((_, grants)) = cached.as_ref().filter(|(cached_at, _)| *cached_at == index) {
@@ -147,7 +151,7 @@ impl AccessControl {
 fn read_file(path: &Path) -> io::Result<NodeTokens> {
     match durable_file::read_bounded(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(NodeTokens::default()),
-        // The decoder's error could quote a secret.
+        // Discard the decoder's error, because its message could quote a secret.
         bytes => serde_json::from_slice(&bytes?).map_err(|_| io::Error::other("the file is damaged")),
     }
 }

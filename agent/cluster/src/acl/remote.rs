@@ -19,8 +19,8 @@ pub trait PrimaryDatacenterClient: Send + Sync {
     /// Resolves a token at the primary. The timeout is shorter if the token `is_cached`.
     fn lookup<'a>(&'a self, secret: &'a str, is_cached: bool) -> BoxFuture<'a, Lookup>;
 
-    /// Returns a local Raft index that no client has seen yet. A change to a token's permissions is reported with this
-    /// index, so that blocking queries detect the change.
+    /// Returns a local Raft index that no client has seen yet. When a token's permissions change, the token gets this
+    /// index as its modify index, so that blocking queries detect the change.
     fn next_index(&self) -> BoxFuture<'_, Option<Index>>;
 }
 

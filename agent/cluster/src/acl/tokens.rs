@@ -21,7 +21,7 @@ pub enum TokenUse {
     Replication,
     /// For DNS queries.
     Dns,
-    /// For services and checks in configuration files that have no token.
+    /// For services and checks that are defined in configuration files without a token.
     Registration,
 }
 

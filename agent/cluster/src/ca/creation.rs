@@ -1,6 +1,6 @@
 //! Creates the built-in agent CA on first use.
 
-use agent_core::ca::enrollment::{AgentCa, store_initial_ca};
+use agent_core::ca::enrollment::{AgentCa, store_initial_ca_op};
 use agent_core::ca::renewal::EARLIEST_PLAUSIBLE_TIME_MS;
 use agent_core::state::State;
 use agent_runtime::env::Env;
@@ -38,10 +38,10 @@ pub async fn get_or_create_agent_ca(server: Server<'_>) -> Result<AgentCa, Creat
     store_unless_present(server, generate_ca(server.env, server.datacenter).map_err(CreationError::Certificate)?).await
 }
 
-/// Stores `ca` as the datacenter's first CA, and returns the CA that is stored. If several servers try at once, the first
-/// write wins.
+/// Stores `ca` as the datacenter's first CA, and returns the CA that is stored. If several servers try at once, the
+/// first write wins.
 pub(super) async fn store_unless_present(server: Server<'_>, ca: AgentCa) -> Result<AgentCa, CreationError> {
-    server.write_documents(vec![store_initial_ca(ca)]).await?;
+    server.write_documents(vec![store_initial_ca_op(ca)]).await?;
     Ok(server.read(State::agent_ca).ok_or(ServerError::Conflict)?)
 }
 

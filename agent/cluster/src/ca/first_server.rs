@@ -1,8 +1,9 @@
 //! The CA that `lictor init` generates for the first server of a new cluster.
 //!
-//! The file lets the server bootstrap once, and is removed when the CA is in the replicated state. Unlike the setting
-//! `bootstrap`, it cannot make a server form a second cluster after its disk is replaced. A site's CA is also its
-//! identity at the hub, so it must exist before the site redeems its invitation.
+//! The CA is stored in a file, and this file lets the server bootstrap once. The file is removed as soon as the CA is
+//! in the replicated state. Unlike the `bootstrap` setting, the file cannot cause a server to form a second cluster
+//! after the server's disk is replaced. A site's CA is also the site's identity at the hub, so the CA must exist before
+//! the site redeems its invitation.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -39,7 +40,7 @@ fn file_path(data_dir: &Path) -> PathBuf {
 }
 
 impl FirstServer {
-    /// Reads the CA from a data directory. Returns `None` if there is none. Blocks.
+    /// Reads the CA from a data directory. Returns `None` if there is none. Performs blocking I/O.
     ///
     /// # Errors
     /// The file cannot be read, or is invalid.
@@ -52,7 +53,7 @@ impl FirstServer {
         }
     }
 
-    /// Reads the CA from a data directory, or else generates and stores one. Blocks.
+    /// Reads the CA from a data directory, or else generates and stores one. Performs blocking I/O.
     ///
     /// # Errors
     /// The file cannot be read or written.
@@ -65,9 +66,9 @@ impl FirstServer {
         Ok(FirstServer { ca, path })
     }
 
-    /// Stores the CA in the replicated state, and then removes the file. `is_logged` is whether the Raft log already has
-    /// a CA that is not applied yet.
-    pub async fn hand_over(self, server: Server<'_>, is_logged: bool) {
+    /// Stores the CA in the replicated state, and then removes the file. `is_logged` is true if the Raft log already
+    /// contains a CA that is not applied yet. In that case, this method only removes the file.
+    pub async fn move_ca_to_replicated_state(self, server: Server<'_>, is_logged: bool) {
         while !is_logged && server.read(State::agent_ca).is_none() {
             if let Err(error) = store_unless_present(server, self.ca.clone()).await {
                 tracing::debug!(%error, "could not store the built-in CA; retrying");
@@ -86,12 +87,12 @@ mod tests {
     use crate::server::tests::TestServer;
 
     #[tokio::test]
-    async fn the_generated_ca_becomes_the_clusters_ca_and_leaves_the_disk() {
+    async fn the_first_server_moves_its_generated_ca_from_a_file_into_the_cluster_state() {
         let (test, directory) = (TestServer::start().await, tempfile::tempdir().unwrap());
         let create = || FirstServer::load_or_create(test.server().env, "dc1", directory.path()).unwrap();
         let first = create();
         assert!(create().ca == first.ca, "a repeated init must keep the identity that the hub may know");
-        first.clone().hand_over(test.server(), false).await;
+        first.clone().move_ca_to_replicated_state(test.server(), false).await;
         assert!(test.server().read(State::agent_ca) == Some(first.ca));
         assert_eq!(std::fs::read_dir(directory.path().join("tls")).unwrap().count(), 0);
     }

@@ -54,7 +54,8 @@ pub struct Credentials {
     pub agent: IssuedCertificate,
     /// The certificate for HTTPS, if the agent requested it. Servers that run lictor 0.6 issue no HTTPS certificate.
     pub https: Option<IssuedCertificate>,
-    /// The gossip keys. Empty for `auto_encrypt`, and for a renewal at a server of version 0.7.
+    /// The gossip keys. The list is empty for `auto_encrypt`, and when a server running lictor 0.7 renews the
+    /// certificate.
     pub gossip_keys: Vec<String>,
     /// At a site, the fingerprint of each hub's CA, by hub name.
     pub hub_cas: BTreeMap<String, String>,
@@ -253,7 +254,7 @@ async fn request_certificate_from_any_server(
         };
         match answer {
             Ok(answer) => return decode_credentials(&answer, key),
-            // This server may be cut off or revoked, while the others have a leader.
+            // Try the next server. This server may be partitioned or revoked while the other servers have a leader.
             Err(CallError::Refused(why)) if why == ReadError::NoLeader.to_string() => {
                 reasons.push(format!("{server}: {why}"))
             }
@@ -270,7 +271,8 @@ async fn request_certificate_from_any_server(
 
 fn decode_credentials(answer: &[u8], key: &CertificateKeyPair) -> Result<Credentials, EnrollError> {
     let answer: EnrollResponse = serde_json::from_slice(answer).map_err(EnrollError::Decode)?;
-    // The response may name a successor of the pinned CA, which has authenticated the server.
+    // Check only that the CA in the response can be parsed. It may be a successor of the pinned CA, and the TLS
+    // handshake has already authenticated the server.
     certificate_digest(&answer.authority)?;
     Ok(credentials_from_response(answer, key))
 }

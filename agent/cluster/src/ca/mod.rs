@@ -15,7 +15,7 @@
 //! | `expulsion` | Keeps revoked nodes out of a server's gossip pool |
 //! | `wan_port` | Creates the CA once the WAN port is needed |
 //!
-//! Any server answers the requests of other agents, in `agent_endpoints::enrollment`.
+//! Any server can handle the certificate requests of other agents. The handler is in `agent_endpoints::enrollment`.
 //!
 //! The rules are in [`agent_core::ca::enrollment`]. Requests and responses are JSON, so that fields can be added.
 
@@ -64,7 +64,7 @@ pub struct EnrollRequest {
     /// The agent token, for `auto_encrypt`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub token: String,
-    /// The names for a second certificate, if the agent requests one for HTTPS. It uses the same key.
+    /// The names for a second certificate, if the agent requests one for HTTPS. Both certificates use the same key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub https: Option<AlternativeNames>,
 }
@@ -92,9 +92,10 @@ impl std::fmt::Debug for InvitationCredential {
 pub struct RenewalCredential {
     /// The certificate as PEM. It may have expired.
     pub certificate: String,
-    /// The base64-encoded signature of the new public key, made with that certificate's key.
+    /// The base64-encoded signature of the new public key, made with the private key of `certificate`.
     pub signature: String,
-    /// Whether the agent accepts a certificate from a successor of its CA. Version 0.7 does not.
+    /// Whether the agent accepts a certificate from a successor of its CA. An agent running lictor 0.7 does not accept
+    /// such a certificate.
     #[serde(default)]
     pub accepts_new_ca: bool,
 }

@@ -1,8 +1,9 @@
 //! Applies the revocations and the withdrawn CAs of the replicated state to a server's connections. The rules are in
 //! [`agent_core::ca::node_keys`].
 //!
-//! The replicated state can be older than the server's certificate: after a power cut, and while a new server replays
-//! the log. An older state might trust a stolen CA again, so the server uses a provisional state until it has caught up.
+//! The replicated state can be older than the server's certificate after a power cut, or while a new server replays the
+//! log. An older state might still trust a stolen CA, so the server uses a provisional state until the replicated state
+//! has caught up.
 
 use std::fmt;
 use std::path::Path;
@@ -33,9 +34,10 @@ pub struct CertificatePolicy {
     provisional: ArcSwapOption<ProvisionalState>,
 }
 
-/// The substitute for a replicated state that does not have the server's CA yet.
+/// The state that a server uses until the replicated state contains the server's CA.
 struct ProvisionalState {
-    /// The state at the end of the Raft log, which may be uncommitted; or an empty state.
+    /// The state after replaying the whole Raft log, including entries that may be uncommitted. If no such state is
+    /// usable, this is an empty state.
     state: State,
     /// The certificate of the CA that the replicated state lacks.
     awaited_ca: String,
@@ -64,16 +66,23 @@ impl CertificatePolicy {
             None => None,
         };
         let has_ca = self.store.read(State::agent_ca).is_some();
-        if has_ca && stored.as_ref().is_none_or(|stored| self.store.read(|state| state.has_had_ca(&stored.authority))) {
+        if has_ca
+            && stored
+                .as_ref()
+                .is_none_or(|stored| self.store.read(|state| state.is_current_or_past_ca(&stored.authority)))
+        {
             return;
         }
         let logged = match tls.settings().verifies_without_tls_files() {
             true => read_raft_log(disk, node_id).await,
             false => None,
         };
-        // The logged CA may never have been committed, so it must not override the CA of a later invitation.
-        let logged = logged.filter(|state| tls.built_in_ca().is_none_or(|invited_by| state.has_had_ca(&invited_by)));
-        // A server whose log was damaged has no CA at all, and uses its stored certificate until it has caught up.
+        // Ignore a Raft log that lacks the CA from this server's invitation. The CA in the log may never have been
+        // committed, so it must not override the CA of a later invitation.
+        let logged =
+            logged.filter(|state| tls.built_in_ca().is_none_or(|invited_by| state.is_current_or_past_ca(&invited_by)));
+        // A server whose log was damaged has no CA in its state, so the server uses its stored certificate until it has
+        // caught up.
         if let Some(stored) = stored.filter(|_| !has_ca && self.store.is_behind())
             && let Err(error) =
                 tls.install_issued(IssuedCertificate { holders: CaCoverage::InitialServers, ..stored }).await
@@ -108,7 +117,7 @@ impl CertificatePolicy {
 
     fn provisional_state(&self) -> Option<Arc<ProvisionalState>> {
         let provisional = self.provisional.load_full()?;
-        if self.store.read(|state| state.has_had_ca(&provisional.awaited_ca)) {
+        if self.store.read(|state| state.is_current_or_past_ca(&provisional.awaited_ca)) {
             self.use_replicated_state();
             return None;
         }
@@ -136,7 +145,8 @@ impl PeerPolicy for CertificatePolicy {
         }
         let issuer = match trusted.iter().any(|ca| verify_ignoring_dates(&ca.der().into(), chain).is_ok()) {
             true => IssuerTrust::Trusted,
-            // A server with certificate files gives TLS no withdrawn CA, so the certificate comes from another CA.
+            // A server with certificate files does not add withdrawn CAs to its TLS trust store. TLS has accepted the
+            // peer's certificate, so its issuer must be a CA other than the built-in CA.
             false if has_other_cas => return Ok(()),
             false => IssuerTrust::Withdrawn,
         };

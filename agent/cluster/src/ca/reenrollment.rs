@@ -1,7 +1,9 @@
-//! Gets a client agent a certificate from a CA that the agent does not know yet, as after its servers were replaced.
+//! Enrolls a client agent again when its servers use a CA that the agent does not know, for example after the servers
+//! were replaced.
 //!
-//! The credential is a new invitation, or the device key of an agent that has joined a site through the hub. A TLS
-//! handshake on the LAN shows which CA a server has, so an outage of the servers causes no uplink traffic and no write.
+//! The agent authenticates with a new invitation, or with its device key if it joined a site through the hub. The agent
+//! first checks a server's CA with a TLS handshake on the LAN. A mere outage of the servers therefore causes no uplink
+//! traffic and no write.
 
 mod catch_up;
 
@@ -28,12 +30,12 @@ use super::site_client::{
 use crate::gossip::{GossipHandle, Roster, roster};
 
 /// The backoff after an attempt that has not used the uplink.
-const LAN_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
+const LAN_ATTEMPT_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
 /// The backoff after an attempt that has reached the hub, which costs about 1 kB on the uplink.
-const HUB_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(300));
+const HUB_ATTEMPT_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(300));
 
-const REJECTION_DELAY: Duration = Duration::from_secs(900);
+const RETRY_DELAY_AFTER_REJECTION: Duration = Duration::from_secs(900);
 
 /// Looks for the RPC addresses of a site's servers on the LAN. The arguments are the names of the hub and the site.
 pub type FindServersFn = fn(String, String) -> BoxFuture<'static, Vec<SocketAddr>>;
@@ -58,20 +60,21 @@ pub struct Reenrollment {
     pub find_servers: FindServersFn,
 }
 
-/// Whether an invitation names a CA that `held` does not know. The invitation may then be new, or older than a CA
-/// rotation. Only its servers can tell.
+/// Whether an invitation names a CA that is neither in the chain of `held` nor among the CAs that `held` trusts. Such
+/// an invitation is either new, or was issued before a CA rotation. Only the servers listed in the invitation can
+/// distinguish the two cases.
 pub fn is_for_another_ca(invitation: &Invitation, held: &IssuedCertificate) -> bool {
     let known = [&held.chain, &held.authority].map(|pem| CertificateDer::pem_slice_iter(pem.as_bytes()));
     !known.into_iter().flatten().flatten().any(|ca| Digest::of(&ca) == invitation.authority)
 }
 
-/// Why an attempt has brought no certificate.
+/// Why an attempt to obtain a certificate failed.
 enum Failure {
-    /// This server has the CA that the agent already trusts.
+    /// The server at this address uses the CA that the agent already trusts.
     SameCa(SocketAddr),
-    /// No server was found, or the agent has no device key to apply with.
+    /// No server was found, or the agent has no device key and so cannot apply for admission.
     NoServer,
-    /// The application to this server has failed.
+    /// The agent applied for admission through this server, and the application failed.
     Apply(SocketAddr, ApplyError),
 }
 
@@ -84,12 +87,12 @@ struct Retries {
 
 impl Retries {
     fn new() -> Retries {
-        Retries { lan: LAN_BACKOFF, hub: HUB_BACKOFF, logged: String::new() }
+        Retries { lan: LAN_ATTEMPT_BACKOFF, hub: HUB_ATTEMPT_BACKOFF, logged: String::new() }
     }
 
     fn delay_after(&mut self, failure: &Failure) -> Duration {
         match failure {
-            Failure::Apply(_, ApplyError::Rejected(_)) => REJECTION_DELAY,
+            Failure::Apply(_, ApplyError::Rejected(_)) => RETRY_DELAY_AFTER_REJECTION,
             Failure::Apply(_, ApplyError::Pending | ApplyError::Unconfirmed(_)) => self.hub.next_delay(),
             Failure::Apply(..) | Failure::SameCa(_) | Failure::NoServer => self.lan.next_delay(),
         }
@@ -104,12 +107,12 @@ impl Retries {
 }
 
 impl Reenrollment {
-    /// Applies until the hub admits the device, and stores the agent's first certificate. Returns at once if the agent
-    /// has no device key.
+    /// Applies for admission repeatedly until the hub admits the device, and stores the agent's first certificate.
+    /// Returns at once if the agent has no device key.
     pub async fn wait_for_admission(&self) {
         let Some(device) = &self.device else { return };
         let mut retries = Retries::new();
-        while let Err(failure) = self.try_servers(Vec::new(), "").await {
+        while let Err(failure) = self.try_admission_via_servers(Vec::new(), "").await {
             let reason = match &failure {
                 Failure::Apply(server, error) => format!("{server}: {error}"),
                 Failure::SameCa(_) | Failure::NoServer => "no server of the site responds on the LAN".to_owned(),
@@ -119,14 +122,15 @@ impl Reenrollment {
         }
     }
 
-    /// Resolves once a certificate from another CA, or gossip keys that the agent has missed, are stored. The agent must
-    /// then restart.
+    /// Resolves once the agent has stored new credentials: either a certificate from another CA, or the gossip keys
+    /// from a missed key rotation. The agent must then restart.
     pub async fn wait_for_new_ca(mut self, gossip: GossipHandle, tls: Arc<AgentTls>) {
         let (mut retries, mut is_first) = (Retries::new(), true);
         while !self.try_invitation(std::mem::take(&mut is_first)).await {
             let live = self.live_servers(&gossip.roster());
             let addresses = live.iter().map(|(_, address)| *address).collect();
-            let Err(failure) = self.try_servers(addresses, &tls.built_in_ca().unwrap_or_default()).await else {
+            let Err(failure) = self.try_admission_via_servers(addresses, &tls.built_in_ca().unwrap_or_default()).await
+            else {
                 return;
             };
             if let (Failure::Apply(server, error), Some(device)) = (&failure, &self.device) {
@@ -138,9 +142,10 @@ impl Reenrollment {
                 }
                 Failure::SameCa(server) if !live.is_empty() => {
                     retries = Retries::new();
-                    self.follow_hub_ca(server).await;
-                    // The timeout only starts the next check.
-                    let _ = timeout(catch_up::HUB_CA_CHECK_INTERVAL, self.wait_for_other_servers(&gossip, &live)).await;
+                    self.pin_rotated_hub_ca(server).await;
+                    // A timeout is not an error here: the loop then checks the hub's CA again.
+                    let _ = timeout(catch_up::HUB_CA_CHECK_INTERVAL, self.wait_for_live_servers_change(&gossip, &live))
+                        .await;
                 }
                 _ => {}
             }
@@ -148,14 +153,15 @@ impl Reenrollment {
         }
     }
 
-    async fn wait_for_other_servers(&self, gossip: &GossipHandle, live: &[(String, SocketAddr)]) {
+    async fn wait_for_live_servers_change(&self, gossip: &GossipHandle, live: &[(String, SocketAddr)]) {
         let mut roster = gossip.roster();
         while self.live_servers(&roster) == live {
             roster = gossip.roster_changed(roster.version).await;
         }
     }
 
-    /// The IDs and RPC addresses of the live servers. Without gossip encryption, they may belong to a new cluster.
+    /// The IDs and RPC addresses of the live servers. Without gossip encryption, these servers may belong to a new
+    /// cluster.
     fn live_servers(&self, roster: &Roster) -> Vec<(String, SocketAddr)> {
         let servers = roster::servers_in_datacenter(roster, &self.datacenter).into_iter().map(|found| found.server);
         servers.filter(|server| server.presence == Presence::Alive).map(|server| (server.id, server.address)).collect()
@@ -177,9 +183,9 @@ impl Reenrollment {
         }
     }
 
-    /// Applies to each server that has no certificate from the CAs in `trusted`, until the hub admits the device. Looks
-    /// for servers if none is given.
-    async fn try_servers(&self, mut servers: Vec<SocketAddr>, trusted: &str) -> Result<(), Failure> {
+    /// Applies for admission through each server in turn, until the hub admits the device. Skips servers whose
+    /// certificate is from a CA in `trusted`. Searches the LAN for servers if `servers` is empty.
+    async fn try_admission_via_servers(&self, mut servers: Vec<SocketAddr>, trusted: &str) -> Result<(), Failure> {
         if let Some(Device { membership, .. }) = self.device.as_ref().filter(|_| servers.is_empty()) {
             servers = (self.find_servers)(membership.hub.clone(), membership.site.clone()).await;
             servers.truncate(SERVERS_MAX);
@@ -195,7 +201,8 @@ impl Reenrollment {
             } else if let Some(device) = &self.device {
                 match (self.apply(device, connection).await, &failure) {
                     (Ok(()), _) => return Ok(()),
-                    // The response of a server that has reached the hub says more, and determines the delay.
+                    // Keep the earlier failure. An error from a server that reached the hub is more informative, and
+                    // determines the retry delay.
                     (Err(ApplyError::NotRelayed(_)), Failure::Apply(..)) => {}
                     (Err(error), _) => failure = Failure::Apply(server, error),
                 }
@@ -215,7 +222,7 @@ impl Reenrollment {
 
     /// Retries until the disk accepts the credentials, because an invitation cannot be redeemed twice.
     async fn store(&self, membership: Option<Membership>, credentials: Credentials) {
-        let (enrolled, mut backoff) = (Arc::new((membership, credentials)), HUB_BACKOFF);
+        let (enrolled, mut backoff) = (Arc::new((membership, credentials)), HUB_ATTEMPT_BACKOFF);
         loop {
             let enrolled = Arc::clone(&enrolled);
             let storing = on_blocking_thread(&self.data_dir, move |data_dir| {

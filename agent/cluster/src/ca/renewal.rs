@@ -37,8 +37,9 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_sec
 /// The retry delay after a server issued a certificate for RPC but none for HTTPS.
 const HTTPS_RETRY_DELAY: Duration = Duration::from_secs(600);
 
-/// The renewals after a CA rotation are spread over this time for each member of the gossip pool.
-const SPREAD_PER_MEMBER: Duration = Duration::from_millis(5);
+/// After a CA rotation, agents spread their renewals over a period. The length of that period is this duration
+/// multiplied by the number of gossip members.
+const RENEWAL_SPREAD_PER_MEMBER: Duration = Duration::from_millis(5);
 
 /// The dependencies of the renewal loop.
 pub struct Deps {
@@ -72,8 +73,8 @@ pub async fn run(deps: Deps, mut held: Option<IssuedCertificate>) {
         .unwrap_or_default()
         .renewal_delay_at_startup(env.clock.wall_ms(), env.random.u64());
     if let Some(https) = &deps.https {
-        // Use the stored certificate until a server responds. The configured names may have changed since it was
-        // issued.
+        // Renew at once, because the configured names may have changed since the HTTPS certificate was issued. Use the
+        // stored certificate until a server responds.
         wait = Duration::ZERO;
         if let Some(data_dir) = &deps.data_dir
             && let Some(stored) = CertificateFile::for_https(data_dir).load_or_warn().await
@@ -130,13 +131,14 @@ async fn wait_for_new_ca(deps: &Deps, held: Option<&IssuedCertificate>, handled:
     while announced_cas(&roster).difference(handled).all(|ca| Some(ca) == own.as_ref()) {
         roster = deps.gossip.roster_changed(roster.version).await;
     }
-    let spread = SPREAD_PER_MEMBER * u32::try_from(roster.members.len()).unwrap_or(u32::MAX);
-    // The fixed part limits the rate of renewals that forged tags can cause.
+    let spread = RENEWAL_SPREAD_PER_MEMBER * u32::try_from(roster.members.len()).unwrap_or(u32::MAX);
+    // Wait at least the minimum backoff, so that forged gossip tags cannot cause renewals at a high rate.
     sleep(BACKOFF.delay() + spread.mul_f64((deps.env.random.u64() % 1000) as f64 / 1000.0)).await;
 }
 
-/// Tests the stored certificate with a renewal whose result is discarded, and resolves if the servers reject it. A revoked
-/// agent thus uses a new invitation at once. The test also lets the servers record a key that version 0.7 has certified.
+/// Tests the stored certificate by requesting a renewal and discarding the result. Resolves if the servers reject the
+/// certificate or have a new CA, so that a revoked agent uses its new invitation at once. If lictor 0.7 issued the
+/// certificate, the request also lets the servers record the agent's key.
 async fn wait_for_rejection(deps: &Deps, held: Option<&IssuedCertificate>) {
     let mut backoff = BACKOFF;
     while let Some(held) = held {
@@ -195,8 +197,9 @@ async fn request_certificate(deps: &Deps, held: Option<&IssuedCertificate>) -> R
     Err(errors.into_iter().next().map_or(RenewalError::NoCredential, RenewalError::Request))
 }
 
-/// Waits until the gossip pool has a live server, and returns the addresses of the live servers. Servers that
-/// advertise another CA than that of `held` come first, because a revoked server never learns of the rotation.
+/// Waits until the gossip pool has a live server, and returns the addresses of the live servers. Servers that advertise
+/// a CA other than the issuer of `held` come first. The reason is that a server with the old CA may be revoked, and a
+/// revoked server never learns of the rotation.
 async fn wait_for_live_servers(deps: &Deps, held: Option<&IssuedCertificate>) -> Vec<SocketAddr> {
     let own = issuer_fingerprint(held);
     loop {

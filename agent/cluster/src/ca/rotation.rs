@@ -28,25 +28,26 @@ const FEATURE_LEVEL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why a rotation or a revocation failed.
 #[derive(Debug, thiserror::Error)]
-pub enum WithdrawalError {
+pub enum CaOperationError {
     /// The servers' certificates do not come from the built-in CA.
     #[error("this datacenter uses certificate files, so lictor cannot replace its CA: install a new CA in ca_file")]
     CertificateFiles,
     /// The state does not allow the change.
     #[error(transparent)]
     Rotation(#[from] RotationError),
-    /// A server would ignore the withdrawal of a CA.
+    /// An outdated server would ignore the withdrawal of a CA.
     #[error(transparent)]
     Outdated(#[from] OutdatedAgents),
-    /// The cluster cannot do without the server.
+    /// The cluster needs the server for its quorum.
     #[error("cannot revoke server {0}, because {1}")]
     Quorum(String, QuorumError),
-    /// The servers could not reach each other without the former CAs.
+    /// Withdrawing the former CAs would leave the servers unable to connect to each other.
     #[error(
         "cannot withdraw the CA, because too few servers are alive and have recorded their keys: start the servers"
     )]
     TooFewServers,
-    /// The server that generates the new key must not be the revoked server.
+    /// A server was asked to revoke itself. It cannot do so, because the server that handles the request generates the
+    /// new CA key.
     #[error("server {0} cannot revoke itself: send the request to another server with -http-addr")]
     OwnName(String),
     /// The server could not be removed from Raft.
@@ -63,12 +64,12 @@ pub enum WithdrawalError {
     Server(#[from] ServerError),
 }
 
-impl From<WithdrawalError> for ApiError {
-    fn from(error: WithdrawalError) -> ApiError {
+impl From<CaOperationError> for ApiError {
+    fn from(error: CaOperationError) -> ApiError {
         match error {
-            WithdrawalError::Server(error) => error.into(),
-            WithdrawalError::Rotation(RotationError::Unknown(_)) => ApiError::not_found(error.to_string()),
-            WithdrawalError::Membership(_) | WithdrawalError::Issue(_) | WithdrawalError::LevelTimeout => {
+            CaOperationError::Server(error) => error.into(),
+            CaOperationError::Rotation(RotationError::Unknown(_)) => ApiError::not_found(error.to_string()),
+            CaOperationError::Membership(_) | CaOperationError::Issue(_) | CaOperationError::LevelTimeout => {
                 ApiError::internal(error.to_string())
             }
             _ => ApiError::new(StatusCode::CONFLICT, error.to_string()),
@@ -76,8 +77,9 @@ impl From<WithdrawalError> for ApiError {
     }
 }
 
-/// The parts of a server that withdraw certificates. Callers authorize first, and wait for a read barrier.
-pub struct Withdrawals<'a> {
+/// The server components that rotate the CA and revoke nodes. The caller must first authorize the request and wait for
+/// a read barrier.
+pub struct CaOperations<'a> {
     /// The replicated state.
     pub server: Server<'a>,
     /// The server's TLS configuration.
@@ -88,22 +90,23 @@ pub struct Withdrawals<'a> {
     pub node_name: &'a str,
 }
 
-impl Withdrawals<'_> {
-    /// Whether a node has, or had, a copy of the CA's key. A node's record takes precedence over the Raft membership,
-    /// because any holder of the gossip key can claim to be a server.
+impl CaOperations<'_> {
+    /// Whether a node has, or had, a copy of the CA's key, as every server does. The node's record in the replicated
+    /// state takes precedence over the Raft membership, because any holder of the gossip key can claim to be a server.
     pub fn has_ca_key(&self, node: &str) -> bool {
         let is_member = || self.server.consensus.servers().iter().any(|server| server.node.eq_ignore_ascii_case(node));
         self.server.read(|state| state.is_recorded_as_server(node)).unwrap_or_else(is_member)
     }
 
-    /// Replaces the CA. The former CAs stay trusted for the `grace` period, or are withdrawn at once without one.
+    /// Replaces the CA. The former CAs stay trusted for the `grace` period. If `grace` is `None`, they are withdrawn at
+    /// once.
     ///
     /// # Errors
-    /// See [`WithdrawalError`].
-    pub async fn rotate(&self, grace: Option<Duration>) -> Result<(), WithdrawalError> {
-        self.check_rotation()?;
+    /// See [`CaOperationError`].
+    pub async fn rotate(&self, grace: Option<Duration>) -> Result<(), CaOperationError> {
+        self.check_rotation_allowed()?;
         if grace.is_none() {
-            self.check_quorum_without("").map_err(|_| WithdrawalError::TooFewServers)?;
+            self.check_quorum_without("").map_err(|_| CaOperationError::TooFewServers)?;
         }
         self.reach_feature_level().await?;
         let Some(grace) = grace else { return self.replace_exposed_secrets().await };
@@ -115,8 +118,9 @@ impl Withdrawals<'_> {
     ///
     /// # Errors
     /// The revocation could not be written.
-    pub async fn revoke_client(&self, node: &str) -> Result<(), WithdrawalError> {
-        // Only an invitation ends an expulsion, so a datacenter that does not use invitations expels no node.
+    pub async fn revoke_client(&self, node: &str) -> Result<(), CaOperationError> {
+        // Expel the node only if the datacenter uses invitations, because an expelled node can rejoin only with an
+        // invitation.
         let uses_invitations = !self.tls.uses_certificate_files() && self.server.read(State::agent_ca).is_some();
         self.write(|state| {
             let revocation = if uses_invitations { expel_node(state, node, false) } else { vec![revoke_node_op(node)] };
@@ -128,16 +132,17 @@ impl Withdrawals<'_> {
     /// Removes a server from Raft, revokes it, and withdraws the CAs whose keys it has.
     ///
     /// # Errors
-    /// See [`WithdrawalError`]. An interrupted revocation can be repeated.
-    pub async fn revoke_server(&self, node: &str) -> Result<(), WithdrawalError> {
-        self.check_rotation()?;
-        self.check_quorum_without(node).map_err(|cause| WithdrawalError::Quorum(node.to_owned(), cause))?;
+    /// See [`CaOperationError`]. An interrupted revocation can be repeated.
+    pub async fn revoke_server(&self, node: &str) -> Result<(), CaOperationError> {
+        self.check_rotation_allowed()?;
+        self.check_quorum_without(node).map_err(|cause| CaOperationError::Quorum(node.to_owned(), cause))?;
         if node.eq_ignore_ascii_case(self.node_name) {
-            return Err(WithdrawalError::OwnName(node.to_owned()));
+            return Err(CaOperationError::OwnName(node.to_owned()));
         }
         self.reach_feature_level().await?;
-        // The removal may need the server's vote, so it precedes the revocation. Autopilot may add the server again in
-        // between, and the server must be gone before the log contains the new key.
+        // Remove the server before revoking it, because the removal may need the server's vote. Remove it again
+        // afterwards, because Autopilot may have added it back. The server must be gone before the new CA key is
+        // written to the log.
         self.remove_from_raft(node).await?;
         self.write(|state| Ok(expel_node(state, node, true))).await?;
         self.remove_from_raft(node).await?;
@@ -148,12 +153,12 @@ impl Withdrawals<'_> {
     /// Deletes a former CA. `is_connected` says whether a site is connected now.
     ///
     /// # Errors
-    /// See [`WithdrawalError`].
+    /// See [`CaOperationError`].
     pub async fn remove_former_ca(
         &self,
         fingerprint: &str,
         is_connected: &(dyn Fn(&str) -> bool + Sync),
-    ) -> Result<(), WithdrawalError> {
+    ) -> Result<(), CaOperationError> {
         let remove = |state: &State| {
             rotation::remove_former_ca(state, fingerprint, self.server.env.clock.wall_ms(), is_connected)
         };
@@ -162,16 +167,16 @@ impl Withdrawals<'_> {
         self.write(remove).await
     }
 
-    fn check_rotation(&self) -> Result<(), WithdrawalError> {
+    fn check_rotation_allowed(&self) -> Result<(), CaOperationError> {
         if self.tls.uses_certificate_files() {
-            return Err(WithdrawalError::CertificateFiles);
+            return Err(CaOperationError::CertificateFiles);
         }
         Ok(self.server.read(check_rotation)?)
     }
 
-    async fn reach_feature_level(&self) -> Result<(), WithdrawalError> {
+    async fn reach_feature_level(&self) -> Result<(), CaOperationError> {
         let reached = tokio::time::timeout(FEATURE_LEVEL_TIMEOUT, self.server.levels.try_reach_level(SAFE_ROLLOUTS));
-        Ok(reached.await.map_err(|_| WithdrawalError::LevelTimeout)??)
+        Ok(reached.await.map_err(|_| CaOperationError::LevelTimeout)??)
     }
 
     fn check_quorum_without(&self, node: &str) -> Result<(), QuorumError> {
@@ -194,15 +199,16 @@ impl Withdrawals<'_> {
         Ok(())
     }
 
-    async fn replace_ca(&self, trusted_until_ms: UnixMs) -> Result<(), WithdrawalError> {
+    async fn replace_ca(&self, trusted_until_ms: UnixMs) -> Result<(), CaOperationError> {
         let (next, now_ms) = (generate_ca(self.server.env, self.server.datacenter)?, self.server.env.clock.wall_ms());
         self.write(|state| rotation::rotate(state, next.clone(), now_ms, trusted_until_ms)).await?;
         tracing::info!(fingerprint = next.fingerprint(), "replaced the built-in CA");
         Ok(())
     }
 
-    /// Replaces the secrets of a copy of the state that need no operator: the CAs and the node tokens.
-    async fn replace_exposed_secrets(&self) -> Result<(), WithdrawalError> {
+    /// Replaces the CAs and the node tokens. Any copy of the replicated state reveals these secrets, and replacing them
+    /// needs no action from an operator.
+    async fn replace_exposed_secrets(&self) -> Result<(), CaOperationError> {
         self.replace_ca(0).await?;
         for ops in self.server.read(node_token::delete_all_ops).chunks(OPS_MAX) {
             self.server.update_documents(ops.to_vec()).await?;
@@ -210,11 +216,12 @@ impl Withdrawals<'_> {
         Ok(())
     }
 
-    /// Writes the operations of `change`, and computes them again after a concurrent write.
+    /// Writes the operations that `change` computes from the state. Calls `change` again and retries if a concurrent
+    /// write conflicts.
     async fn write(
         &self,
         change: impl Fn(&State) -> Result<Vec<DocumentOp>, RotationError>,
-    ) -> Result<(), WithdrawalError> {
+    ) -> Result<(), CaOperationError> {
         while !self.server.write_documents(self.server.read(&change)?).await? {}
         Ok(())
     }

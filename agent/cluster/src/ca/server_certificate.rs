@@ -1,8 +1,8 @@
 //! A server issues its own certificate as soon as the built-in CA exists, and renews the certificate at half its
 //! lifetime.
 //!
-//! The server keeps its key, and records that key in the replicated state. Each former CA cross-signs the current CA, so
-//! the certificate is also accepted by agents and sites that know only a former CA.
+//! The server keeps its key, and records that key in the replicated state. Each former CA cross-signs the current CA,
+//! so the certificate is also accepted by agents and sites that know only a former CA.
 
 use std::path::Path;
 use std::time::Duration;
@@ -30,7 +30,7 @@ use crate::Server;
 pub(super) const CA_WRITE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The delay between two attempts to record the server's key.
-const RECORD_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(30));
+const KEY_RECORDING_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(30));
 
 /// How long a server may lack a certificate before it logs an error. A single server gets its certificate within this
 /// time.
@@ -39,7 +39,7 @@ const MISSING_CERTIFICATE_GRACE: Duration = Duration::from_secs(5);
 /// How often the error about a missing certificate is repeated.
 const MISSING_CERTIFICATE_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The parts of a server that issue its own certificate.
+/// The components that a server needs to issue its own certificate.
 pub struct Issuer<'a> {
     /// The replicated state, which holds the CA.
     pub server: Server<'a>,
@@ -72,13 +72,14 @@ pub enum OwnCertificateError {
     Install(#[from] agent_tls::ConfigError),
 }
 
-/// The state from which a server's certificate is built. The certificate is issued again when it changes.
+/// The state from which a server's certificate is built. The certificate is issued again when this state changes.
 #[derive(PartialEq, Eq)]
 struct CertificateInputs {
     current: AgentCa,
     former: Vec<FormerCa>,
-    /// The revoked servers that have the key of the current CA. A new certificate makes this server open its connections
-    /// again, so that it cannot replicate the next CA over an old connection to one of them.
+    /// The revoked servers that have the key of the current CA. When this list changes, this server issues itself a new
+    /// certificate and therefore reopens its connections. As a result, no old connection can replicate the next CA to a
+    /// revoked server.
     revoked_servers: Vec<String>,
 }
 
@@ -108,7 +109,7 @@ async fn renew_periodically(issuer: &Issuer<'_>, policy: &CertificatePolicy) {
         let lacks_ca = issuer.server.read(State::agent_ca).is_none();
         tokio::select! {
             biased;
-            () = wait_for_other_inputs(issuer, policy, inputs.as_ref()) => {}
+            () = wait_for_certificate_inputs_change(issuer, policy, inputs.as_ref()) => {}
             () = wait_until_caught_up(issuer.server), if is_provisional => policy.use_replicated_state(),
             () = create_ca_when_needed(issuer), if lacks_ca => {}
             () = timer.wait(renewal.unwrap_or_default()), if renewal.is_some() => {}
@@ -116,7 +117,11 @@ async fn renew_periodically(issuer: &Issuer<'_>, policy: &CertificatePolicy) {
     }
 }
 
-async fn wait_for_other_inputs(issuer: &Issuer<'_>, policy: &CertificatePolicy, used: Option<&CertificateInputs>) {
+async fn wait_for_certificate_inputs_change(
+    issuer: &Issuer<'_>,
+    policy: &CertificatePolicy,
+    used: Option<&CertificateInputs>,
+) {
     let mut changed = issuer.server.store.watch(&[Collection::Authority, Collection::Revocation].map(Topic::documents));
     while policy.read(CertificateInputs::of).as_ref() == used {
         (&mut changed).await;
@@ -129,12 +134,13 @@ async fn wait_until_caught_up(server: Server<'_>) {
     }
 }
 
-/// Records this server's key, so that the other servers accept the server if it misses the withdrawal of its CA.
+/// Records this server's key in the replicated state. With the key recorded, the other servers still accept this server
+/// even if it misses the withdrawal of its CA.
 async fn keep_key_recorded(issuer: &Issuer<'_>) {
     let Issuer { server, tls, node_name, .. } = *issuer;
     let [record, revocation] = node_topics(node_name);
     let mut changed = server.store.watch(&[record, revocation, current_ca_topic()]);
-    let (mut certificates, mut backoff) = (tls.changes(), RECORD_BACKOFF);
+    let (mut certificates, mut backoff) = (tls.changes(), KEY_RECORDING_BACKOFF);
     loop {
         let key = installed_key(tls).filter(|_| !tls.uses_certificate_files());
         let key = key.map(|key| Digest::of(&key.public_key_der()));
@@ -198,7 +204,8 @@ fn installed_key(tls: &AgentTls) -> Option<CertificateKeyPair> {
     CertificateKeyPair::of_pem(&tls.issued_key()?).ok()
 }
 
-/// Returns the key of the server's invitation or previous certificate, or else a new key.
+/// Returns the key of the installed certificate (from an invitation, for example) or of the stored certificate.
+/// Generates a new key if there is neither.
 async fn own_key(issuer: &Issuer<'_>) -> Result<CertificateKeyPair, issue::IssueError> {
     if let Some(key) = installed_key(issuer.tls) {
         return Ok(key);
@@ -215,16 +222,19 @@ async fn issue_own_certificate(issuer: &Issuer<'_>, inputs: &CertificateInputs) 
     let now_ms = issuer.server.env.clock.wall_ms();
     let validity = validity_from_now(now_ms, issuer.lifetime);
     let mut chain = signer.sign(&key.public_key_der(), &names, validity)? + current_ca.as_str();
-    // A verifier may build paths from only the start of the chain, so the cross-signed certificates come first.
+    // Put the cross-signed certificates before the former CAs, because a verifier may use only the start of the chain
+    // to build certification paths.
     for former in &inputs.former {
         chain.push_str(&read(&former.ca())?.cross_sign(&signer, validity)?);
     }
     let mut authority = current_ca.clone();
     for former in &inputs.former {
         let certificate = former.ca().certificate;
-        // An invitation has only the digest of its CA.
+        // Send the former CA in the chain, because an invitation contains only the digest of its CA.
         chain.push_str(&certificate);
-        // The `CertificatePolicy` limits a withdrawn CA to the recorded keys, but only if there are no other CAs.
+        // Add a withdrawn CA to the TLS trust store only if this server has no certificate files. `CertificatePolicy`
+        // accepts a certificate from a withdrawn CA only if its key is recorded, but cannot enforce this rule if TLS
+        // also trusts other CAs.
         if former.is_trusted(now_ms) || !issuer.tls.uses_certificate_files() {
             authority.push_str(&certificate);
         }
@@ -232,7 +242,7 @@ async fn issue_own_certificate(issuer: &Issuer<'_>, inputs: &CertificateInputs) 
     let mut issued = IssuedCertificate { chain, key: key.pem(), authority, holders: CaCoverage::InitialServers };
     issuer.tls.install_issued(issued.clone()).await?;
     if let Some(file) = issuer.data_dir.map(CertificateFile::for_server) {
-        // The last certificate in the file is the trusted CA.
+        // The file must end with the current CA, because its last certificate is loaded as the trusted CA.
         if !issued.chain.ends_with(current_ca) {
             issued.chain.push_str(current_ca);
         }

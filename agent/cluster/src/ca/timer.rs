@@ -8,7 +8,7 @@ use agent_runtime::env::Env;
 use tokio::time::{Instant, sleep_until};
 
 /// How often the wall clock is compared with the monotonic clock.
-const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+const CLOCK_COMPARISON_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A timer for the next renewal. It compares the wall clock with the monotonic clock to detect clock steps. Start the
 /// timer before the certificate is issued, so that it detects every step.
@@ -28,7 +28,7 @@ impl<'a> RenewalTimer<'a> {
     pub async fn wait(&self, delay: Duration) {
         let deadline = Instant::now() + delay;
         loop {
-            sleep_until(deadline.min(Instant::now() + CHECK_INTERVAL)).await;
+            sleep_until(deadline.min(Instant::now() + CLOCK_COMPARISON_INTERVAL)).await;
             if Instant::now() >= deadline {
                 return;
             }

@@ -18,7 +18,7 @@ pub async fn open_when_needed(server: Server<'_>, wan: &Wan, gossip: &GossipHand
         biased;
         () = wan.wait_for_port_open_request() => {}
         () = wait_for_remote_clusters(server) => wan.request_port_opening(),
-        () = until_any_server_is_federated(gossip, server.datacenter) => wan.request_port_opening(),
+        () = wait_until_any_server_is_federated(gossip, server.datacenter) => wan.request_port_opening(),
     }
     while !tls.uses_certificate_files() && get_or_create_agent_ca(server).await.is_err() {
         tokio::time::sleep(super::server_certificate::CA_WRITE_RETRY_DELAY).await;
@@ -26,7 +26,7 @@ pub async fn open_when_needed(server: Server<'_>, wan: &Wan, gossip: &GossipHand
 }
 
 /// Waits until a server of this datacenter is federated. All servers of a datacenter share their WAN connections.
-async fn until_any_server_is_federated(gossip: &GossipHandle, datacenter: &str) {
+async fn wait_until_any_server_is_federated(gossip: &GossipHandle, datacenter: &str) {
     loop {
         let roster = gossip.roster();
         if !roster::federated_servers(&roster, datacenter).is_empty() {

@@ -87,8 +87,8 @@ impl StaleResponses {
 }
 
 impl StaleDnsAnswers {
-    /// Caches and returns a fresh DNS answer. After an error, returns the cached answer instead, unless `newer`
-    /// supplies a more recent one. `newer` receives the age of the cached answer.
+    /// If `answered` is a DNS answer, caches and returns it. If `answered` is an error, returns the cached answer,
+    /// unless the callback `newer` supplies a more recent answer. `newer` receives the age of the cached answer.
     pub fn cache_or_fall_back<E: fmt::Display>(
         &self,
         cache_key: &[u8],

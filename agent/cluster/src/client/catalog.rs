@@ -20,8 +20,8 @@ use crate::acl::{PERMISSION_DENIED_MESSAGE, TokenUse, UnknownToken};
 use crate::catalog::{Catalog, sync_result};
 use crate::rpc::{CatalogRequestHead, Lane, Pool, RequestHead};
 
-/// The per-server timeout for a write or a non-blocking read. Both can take long, because a server holds them while
-/// there is no leader.
+/// The per-server timeout for a write or a non-blocking read. Both can take a long time, because a server holds
+/// requests while there is no leader.
 const CATALOG_CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The catalog as a client agent accesses it, through the servers.
@@ -36,7 +36,7 @@ impl CatalogViaServers {
         limit: Option<Duration>,
     ) -> Result<T, ForwardError> {
         let servers = &self.0;
-        // Registrations are idempotent: they describe a state, not a change.
+        // Retries are safe, because registrations are idempotent: they describe a state, not a change.
         let patience = RetryPolicy { until: Instant::now() + servers.hold_time, repeatable: true, limit };
         let send = |to| {
             let (head, payload) = (head_with_token(servers.token_for_server(to, token), head.clone()), payload.clone());
@@ -93,7 +93,8 @@ impl Catalog for CatalogViaServers {
             {
                 return Ok(answer);
             }
-            // Do not block: the next server to respond may be new, with indexes that restart from zero.
+            // Fall back to a non-blocking read, because the next server to respond may be new, with indexes that
+            // restart from zero.
             self.send_catalog_request(&token, head(0), Bytes::new(), Some(CATALOG_CALL_TIMEOUT))
                 .await
                 .unwrap_or(Err(ReadError::NoLeader))
@@ -108,7 +109,7 @@ impl Catalog for CatalogViaServers {
         self.0.happened.forgotten.increment();
     }
 
-    fn servers_changed<'a>(&'a self, seen: &'a mut u64) -> BoxFuture<'a, ()> {
+    fn wait_for_new_server<'a>(&'a self, seen: &'a mut u64) -> BoxFuture<'a, ()> {
         Box::pin(async move { *seen = self.0.happened.appeared.wait_for_change(*seen).await })
     }
 }
@@ -153,8 +154,8 @@ impl RemoteCatalog<'_> {
     }
 }
 
-/// Converts a server's reply to a sync result. An ACL denial is recognized by its message. It has no variant of its own
-/// in the wire format, because older agents could not decode one.
+/// Converts a server's reply to a sync result. An ACL denial is recognized by its message. The wire format has no
+/// variant for a denial, because older agents could not decode a new variant.
 fn sync_result_from_reply(reply: Result<Reply, WriteError>) -> SyncResult {
     match reply {
         Ok(Reply::Refused(Refusal::Other(message)))

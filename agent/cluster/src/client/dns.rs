@@ -11,9 +11,9 @@ use crate::rpc::frame::{DnsAnswer, DnsQuestion};
 /// The per-server timeout. It is short because servers answer from memory.
 const DNS_SERVER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a server waits for a remote datacenter before it falls back to its cached answer. The time is short enough
-/// for the answer to arrive before the client agent times out.
-pub const DNS_STALE_AFTER: Duration = DNS_SERVER_TIMEOUT.saturating_sub(Duration::from_millis(250));
+/// How long a server waits for a remote datacenter before the server falls back to its cached answer. This time is
+/// short enough that the cached answer reaches the client agent before the agent times out.
+pub const REMOTE_DNS_CACHE_FALLBACK_DELAY: Duration = DNS_SERVER_TIMEOUT.saturating_sub(Duration::from_millis(250));
 
 impl Servers {
     /// The token for DNS queries.

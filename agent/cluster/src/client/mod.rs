@@ -43,7 +43,7 @@ use count::EventCounter;
 
 pub use cache::{CachedResponse, StaleDnsAnswers, StaleResponses, set_staleness_headers};
 pub use catalog::{CatalogViaServers, RemoteCatalog};
-pub use dns::DNS_STALE_AFTER;
+pub use dns::REMOTE_DNS_CACHE_FALLBACK_DELAY;
 
 /// The backoff after all servers have failed. Its maximum is short, so that a recovered server is found even before
 /// gossip reports it.
@@ -82,7 +82,7 @@ struct ServerEvents {
     appeared: EventCounter,
     /// Incremented when a server fails, which changes the server list's deadline.
     failed: EventCounter,
-    /// Incremented when this agent detects that the servers no longer know it.
+    /// Incremented when this agent must announce itself again, because the servers do not know it.
     forgotten: EventCounter,
 }
 
@@ -99,7 +99,7 @@ pub struct RetryPolicy {
 
 /// Why a forwarded request got no response.
 ///
-/// The text is Consul's, because clients match on it.
+/// The error messages match Consul's, because clients match on their text.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ForwardError {
     /// No server is known.
@@ -195,10 +195,10 @@ impl Servers {
         self.dns_cache.clear();
     }
 
-    /// Returns `token`, or an empty string if the server at `address` is too old to decode it. Call this method for each
-    /// attempt, because a request can be held until the first server is known.
+    /// Returns `token`, or an empty string if the server at `address` is too old to decode a request with a token. Call
+    /// this method for each attempt, because a request may start before any server is known.
     fn token_for_server<'a>(&self, address: SocketAddr, token: &'a str) -> &'a str {
-        if self.list().predates_tokens(address) { "" } else { token }
+        if self.list().lacks_acl_token_support(address) { "" } else { token }
     }
 
     fn list(&self) -> MutexGuard<'_, ServerList> {
@@ -341,8 +341,8 @@ pub async fn run(servers: Arc<Servers>, pool: GossipHandle, datacenter: String, 
         let known = std::mem::replace(&mut clusters, candidates.iter().filter_map(|server| server.cluster).collect());
         servers.step(Input::Servers(candidates));
         if !known.is_empty() && !clusters.is_subset(&known) {
-            // The servers started a new cluster at their old addresses, so the indexes of blocking queries are no
-            // longer valid.
+            // The servers started a new cluster at their old addresses. Report them as newly added servers, because the
+            // indexes that blocking queries use are not valid in the new cluster.
             servers.happened.appeared.increment();
         }
         loop {
@@ -376,10 +376,11 @@ pub async fn run(servers: Arc<Servers>, pool: GossipHandle, datacenter: String, 
     }
 }
 
-/// Joins the servers that are alive in gossip. Servers that lost their state still appear alive at their old addresses,
-/// but know no clients until the next gossip state exchange.
+/// Sends a gossip join to the live servers, so that they learn of this agent. A server that lost its state still
+/// appears alive at its old address. Without this join, that server would know no client agents until the next gossip
+/// state exchange.
 async fn announce_to_servers(pool: GossipHandle, datacenter: String) {
-    // Do not join while this agent is leaving, because the join would undo its removal.
+    // Do not join while this agent is leaving, because the join would add the agent to the cluster again.
     let stays = pool.inspect(|machine| machine.me().status == Status::Alive).await;
     if stays != Ok(true) {
         return;

@@ -1,4 +1,4 @@
-//! Sends the requests with which a client agent polls for updates of its materialized views.
+//! Sends a client agent's poll requests, which fetch updates for its materialized views.
 
 use std::time::Duration;
 
@@ -10,7 +10,8 @@ use super::{ForwardError, Servers};
 use crate::rpc::{HttpHead, RequestHead};
 
 impl Servers {
-    /// Sends a poll to one server without failing over, so that the view sees a failure before another server is tried.
+    /// Sends a poll to one server without failing over, so that the materialized view learns of a failure before
+    /// another server is tried.
     pub(crate) async fn poll(&self, request: &Request, limit: Duration) -> Result<Response, ForwardError> {
         self.check_rpc_rate_limit()?;
         let address = self.list().order().next().ok_or(ForwardError::NoServers)?;

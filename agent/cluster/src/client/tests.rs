@@ -11,7 +11,7 @@ use hyper::StatusCode;
 use super::*;
 use crate::rpc::PeerIdentity;
 
-const HOLD_TIME: Duration = Duration::from_secs(7);
+const RPC_HOLD_TIMEOUT: Duration = Duration::from_secs(7);
 
 fn no_servers() -> Arc<Servers> {
     let env = Env::real();
@@ -23,7 +23,7 @@ fn no_servers() -> Arc<Servers> {
         Pool::new(env.clone(), identity),
         metrics,
         AccessControl::with_acls_disabled(env),
-        HOLD_TIME,
+        RPC_HOLD_TIMEOUT,
         1 << 20,
     )
 }
@@ -45,7 +45,7 @@ fn three_servers() -> Arc<Servers> {
 }
 
 fn retry_policy(repeatable: bool) -> RetryPolicy {
-    RetryPolicy { until: Instant::now() + HOLD_TIME, repeatable, limit: None }
+    RetryPolicy { until: Instant::now() + RPC_HOLD_TIMEOUT, repeatable, limit: None }
 }
 
 fn not_sent_error() -> CallError {
@@ -93,17 +93,17 @@ async fn a_request_is_held_until_a_server_appears() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_request_fails_after_the_hold_time() {
+async fn a_request_fails_if_no_server_is_reachable_within_the_hold_time() {
     let started = Instant::now();
     assert_eq!(
         no_servers().call_with_retries(retry_policy(true), async |_| Ok(())).await,
         Err(ForwardError::NoServers)
     );
-    assert_eq!(started.elapsed(), HOLD_TIME);
+    assert_eq!(started.elapsed(), RPC_HOLD_TIMEOUT);
     let answered =
         three_servers().call_with_retries(retry_policy(true), async |_| Err::<(), _>(not_sent_error())).await;
     assert_eq!(answered, Err(ForwardError::Unreachable("refused".into())));
-    assert_eq!(started.elapsed(), 2 * HOLD_TIME);
+    assert_eq!(started.elapsed(), 2 * RPC_HOLD_TIMEOUT);
 }
 
 #[tokio::test(start_paused = true)]
@@ -145,7 +145,7 @@ async fn server_errors_are_not_cached() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_token_is_withheld_only_from_a_server_that_is_too_old_for_it() {
+async fn a_token_is_withheld_only_from_servers_without_acl_support() {
     let servers = no_servers();
     let current = |place, presence| Candidate { level: agent_core::level::ACLS, ..server_candidate(place, presence) };
     let old = server_candidate(1, Presence::Alive);

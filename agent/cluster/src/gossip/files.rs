@@ -148,8 +148,8 @@ impl GossipFiles {
     }
 }
 
-/// Saves the peers on every change, until the channel closes. Losing all peers does not clear the file. A graceful
-/// leave clears the file, unless `rejoin_after_leave` is set.
+/// Saves the peers on every change, until the channel closes. The file is left unchanged if the agent loses all its
+/// peers. The file is cleared when the agent leaves gracefully, unless `rejoin_after_leave` is set.
 pub(super) async fn persist_peers(
     files: GossipFiles,
     mut changed: watch::Receiver<Arc<Peers>>,
@@ -236,7 +236,7 @@ fn parse_keys(text: &str) -> Result<KeyRing, KeyringParseError> {
 fn read_validated_text(path: &Path, is_valid: fn(&str) -> bool) -> io::Result<String> {
     let bytes =
         mirrored::read_validated(path, |bytes| agent_compat::text::decode(bytes).is_ok_and(|text| is_valid(&text)))?;
-    // Operators may edit the keyring by hand, so the encoding varies.
+    // Detect the text encoding, because operators may edit the keyring by hand.
     Ok(agent_compat::text::decode(&bytes).map_err(io::Error::other)?.into_owned())
 }
 
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn an_invalid_keyring_error_includes_the_path() {
+    fn the_error_for_an_invalid_keyring_includes_the_file_path() {
         let folder = tempfile::tempdir().expect("a folder");
         let files = GossipFiles::in_data_dir(folder.path());
         for text in ["", "[]", "[\"x\"]", "[\"Zm9v\"]", "{}"] {

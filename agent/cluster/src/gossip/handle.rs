@@ -138,7 +138,7 @@ impl GossipHandle {
     ) -> Result<T, GossipError> {
         self.send_request(|reply| {
             Request::Inspect(Box::new(move |machine| {
-                // The caller may have dropped the receiver.
+                // Ignore a failed send, because the caller may have dropped the receiver.
                 let _ = reply.send(look(machine));
             }))
         })
@@ -179,7 +179,8 @@ impl GossipHandle {
         self.send_request(|reply| Request::ForceLeave { name: name.to_owned(), prune, reply }).await
     }
 
-    /// Removes the members with these lowercase names from this agent's roster, and ignores them until the next call.
+    /// Removes the members with these lowercase names from this agent's roster. Gossip about these members is ignored
+    /// until another call replaces `names`.
     ///
     /// # Errors
     /// [`GossipError::Stopped`].

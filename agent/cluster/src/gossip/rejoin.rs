@@ -1,4 +1,4 @@
-//! Rejoins the members of the previous run, once at startup.
+//! Once at startup, rejoins the members that this agent knew in its previous run.
 
 use std::net::SocketAddr;
 

@@ -14,8 +14,8 @@ use agent_runtime::env::BoxFuture;
 
 use crate::gossip::{GossipHandle, RetryJoin, Roster, roster};
 
-/// The initial backoff after a failed join, which doubles up to `retry_interval`. It is short, because otherwise an
-/// agent that starts 1 second before the others would stay alone for 30 seconds.
+/// The initial backoff after a failed join. The backoff doubles up to `retry_interval`. The initial value is short,
+/// because otherwise an agent that starts 1 second before the other agents would stay alone for 30 seconds.
 const JOIN_BACKOFF_MIN: Duration = Duration::from_secs(1);
 
 /// Queries an auto-join provider for addresses.
@@ -29,9 +29,9 @@ pub const DISCOVERY_DISABLED: DiscoverFn = |_| Box::pin(async { Err("auto-join p
 #[error("agent: max join LAN retry exhausted, exiting")]
 pub struct RetriesExhausted;
 
-/// Joins the cluster with retries, and rejoins whenever this agent loses the cluster. Returns immediately if there are
-/// no addresses. If an attempt limit is set, it applies only to the initial join, and each attempt takes its full
-/// interval.
+/// Joins the cluster with retries, and rejoins whenever this agent loses contact with the cluster. Returns immediately
+/// if there are no addresses. A configured limit on attempts applies only to the initial join. If a limit is set, the
+/// agent waits the full `retry_interval` between attempts.
 ///
 /// # Errors
 /// The attempt limit was reached.
@@ -82,7 +82,7 @@ async fn retry_initial_join(
 enum RejoinOutcome {
     /// This agent has regained contact with the cluster, or is leaving.
     Over,
-    /// All join addresses are this agent's own.
+    /// Rejoining cannot help, because all join addresses refer to this agent itself.
     Pointless,
 }
 
@@ -145,8 +145,9 @@ async fn join(pool: &GossipHandle, entries: &[String], discover: DiscoverFn) -> 
     }
 }
 
-/// Whether this agent has lost contact with the cluster. A client agent needs a live server. A server needs at least
-/// one of the other servers that it knew, or any member if it knew no other server.
+/// Whether this agent has lost contact with the cluster. A client agent has lost contact if no server is alive. A
+/// server has lost contact if two conditions hold. First, no other server is alive. Second, another server has failed
+/// or this server is the only live member.
 fn has_lost_cluster(me: &Member, roster: &Roster) -> bool {
     let datacenter = me.profile.tags.get("dc").unwrap_or_default();
     let mut servers = roster::servers_in_datacenter(roster, datacenter);
@@ -278,7 +279,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_client_re_resolves_the_join_name_after_its_server_leaves() {
+    async fn a_client_resolves_the_retry_join_hostname_again_after_its_server_has_left() {
         let (real, mut tasks) = (Env::real(), JoinSet::new());
         let (first, address) = start_test_member("s1", Some(8300), real.clone(), &mut tasks).await;
         let leads_to = Arc::new(Mutex::new(address));

@@ -1,6 +1,6 @@
 //! Converts gossip members into the inputs of catalog reconciliation and autopilot.
 //!
-//! Members of other datacenters and servers with invalid tags are ignored.
+//! The conversion ignores servers with invalid tags, and all members of other datacenters.
 
 use std::net::SocketAddr;
 

@@ -50,11 +50,11 @@ pub struct MemberIdentity {
     pub wants: Level,
     /// The port for WAN connections from other datacenters, once the member accepts such connections.
     pub wan_port: Option<u16>,
-    /// The fingerprint of a server's CA, if that CA has replaced another.
+    /// The fingerprint of a server's CA. Set only after a CA rotation.
     pub ca: Option<String>,
     /// The name of the release that the agent runs in place of its installed version.
     pub release: Option<String>,
-    /// The agent's ports that are not default ports. A site does not forward connections to them.
+    /// The agent's own ports that differ from the defaults. A site does not forward connections to these ports.
     pub unusual_ports: BTreeSet<u16>,
 }
 
@@ -175,8 +175,8 @@ impl PoolSettings {
         let port = if self.advertise.port() == 0 { bound.port() } else { self.advertise.port() };
         let address = SocketAddr::new(self.advertise.ip(), port);
         let tags = Tags::new(self.identity.tags()).unwrap_or_else(|error| {
-            // Only a very long datacenter name makes the tags too large. Without tags, other members do not know this
-            // agent's role.
+            // The tags exceed the size limit only if the datacenter name is very long. Log an error, because without
+            // tags other members do not know this agent's role.
             tracing::error!(%error, "this agent's metadata is too large for a gossip message: choose a shorter datacenter name");
             Tags::default()
         });

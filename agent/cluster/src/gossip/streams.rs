@@ -1,7 +1,7 @@
 //! Gossip over TCP: one request frame and one response frame per connection.
 //!
-//! Limits the total and per-address connections, their duration, and the number of large frames. Memory is allocated
-//! for bytes received, not for the announced length.
+//! Limits the number of connections, both in total and per address. Also limits the duration of a connection and the
+//! number of concurrent large frames. Buffers grow with the bytes received, not with a frame's announced length.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -95,7 +95,7 @@ pub(super) async fn accept(
     loop {
         let event = tokio::select! {
             biased;
-            // An error means that the agent has stopped.
+            // A channel error also means that the agent has stopped.
             _ = stop.wait_for(|stop| *stop) => Event::Stop,
             Some(Ok(address)) = streams.join_next() => Event::Ended(address),
             accepted = listener.accept() => Event::Accepted(accepted),
@@ -137,12 +137,12 @@ async fn serve(mut stream: Box<dyn Stream>, from: SocketAddr, arrivals: mpsc::Se
     let bytes_max = limits.request_bytes_max.load(Ordering::Relaxed);
     match tokio::time::timeout_at(end, next_frame(&mut stream, bytes_max, &limits.large)).await {
         Ok(Ok(Some(bytes))) => {
-            // If the stream breaks from here on, the peer must reconnect.
+            // Ignore errors while responding: if the stream breaks, the peer must reconnect.
             let _ = tokio::time::timeout_at(end, respond_to_frame(stream, from, bytes, arrivals)).await;
         }
-        // The peer only checked that the port is open.
+        // The peer closed the stream without sending a frame, so it only checked that the port is open.
         Ok(Ok(None)) => {}
-        // The send fails only if the agent has stopped.
+        // Ignore the result, because the send fails only if the agent has stopped.
         Ok(Err(_)) | Err(_) => drop(arrivals.send(StreamOutcome::Broken { from }).await),
     }
 }

@@ -1,6 +1,6 @@
 //! The gossip task: feeds inputs to the state machine and performs its outputs.
 //!
-//! It owns the sockets and the pending requests, and contains no protocol rules.
+//! The task owns the sockets and the pending requests, and contains no protocol rules.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -100,7 +100,7 @@ pub(super) async fn run(parts: GossipTaskInputs, published: Publishers, mut stop
         };
         let wake = tokio::select! {
             biased;
-            // An error means that the agent has stopped.
+            // A channel error also means that the agent has stopped.
             _ = stop.wait_for(|stop| *stop) => WakeEvent::Stop,
             () = due => WakeEvent::Due,
             Some(request) = requests.recv() => WakeEvent::Asked(request),
@@ -185,7 +185,7 @@ impl Task {
                 }
                 Output::Reply { request, bytes } => {
                     if let Some(answer) = self.waiting.streams.remove(&request) {
-                        // The peer may have disconnected; it will retry.
+                        // Ignore a failed send: the peer may have disconnected, and will then retry.
                         let _ = answer.send(bytes);
                     }
                 }
@@ -207,7 +207,8 @@ impl Task {
 
     async fn send(&self, to: SocketAddr, bytes: &[u8]) {
         if let Err(error) = self.socket.send(bytes, to).await {
-            // Datagram loss is harmless: the state machine detects persistent failures.
+            // Only trace the error, because a lost datagram is harmless and the state machine detects persistent
+            // failures.
             agent_core::trace!(%to, %error, "could not send a gossip packet");
         }
     }

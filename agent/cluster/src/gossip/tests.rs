@@ -73,7 +73,7 @@ async fn a_refused_join_is_reported_with_consuls_message() {
 }
 
 #[tokio::test]
-async fn a_malformed_frame_is_counted_and_its_stream_closed() {
+async fn a_malformed_frame_is_counted_and_the_stream_is_closed() {
     let one = start_member("one").await;
     let mut stream = TcpStream::connect(one.address).await.expect("it listens");
     stream.write_all(&[0, 0, 0, 4, 1, 2, 3, 4]).await.expect("it reads");
@@ -131,7 +131,7 @@ async fn a_stalled_stream_times_out() {
 async fn an_oversized_datagram_is_rejected() {
     let one = start_member("one").await;
     let stranger = tokio::net::UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a free port");
-    // The datagram is truncated, so its only message is incomplete.
+    // Only part of the message is sent, so the datagram contains no complete message.
     let message = [b"L\x01\x00\x07lan.dc1\xff\x00".as_slice(), &[7; 0xff00]].concat();
     stranger.send_to(&message[..9000], one.address).await.expect("it is sent");
     wait_for_malformed_count(&one.handle, 1).await;
@@ -153,7 +153,7 @@ async fn inbound_streams_are_limited_per_address() {
 }
 
 #[tokio::test]
-async fn keys_are_listed_by_every_member() {
+async fn every_member_responds_to_a_request_to_list_the_gossip_keys() {
     let key = Key::new(&[1; 16]).expect("16 bytes");
     let with_key = |settings: &mut PoolSettings| settings.key = Some(Key::new(&[1; 16]).expect("16 bytes"));
     let (one, two) =

@@ -1,5 +1,5 @@
-//! Keeps what proxies and DNS last knew on disk, so that they work after a restart without servers. The rules are in
-//! [`agent_core::last_known`].
+//! Saves the last known query results of proxies and DNS to disk. Both can then work after a restart while no server is
+//! reachable. The rules are in [`agent_core::last_known`].
 //!
 //! All results are also in memory. One task writes the files, so a caller can be canceled at any time.
 
@@ -23,27 +23,29 @@ use tokio::time::{sleep_until, timeout};
 
 pub use files::{Files, SystemFiles};
 
-/// How long a restriction waits for the disk. A disk that hangs must not keep a new restriction from taking effect.
+/// How long a caller waits for a `Class::Restriction` result to be written. The wait is limited so that a new
+/// restriction takes effect even if the disk hangs.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The saved results of an agent.
-pub struct LastKnown {
+pub struct LastKnownResults {
     env: Env,
     files: Arc<dyn Files>,
     table: Mutex<Table>,
     /// Wakes the writer.
     changed: Notify,
-    /// Wakes the callers that wait for a write.
+    /// Wakes the callers that are waiting for a write.
     written: Notify,
     stale_restrictions: AtomicUsize,
 }
 
-impl LastKnown {
+impl LastKnownResults {
     /// Loads the saved results, and removes the files that are not usable.
-    pub async fn load(env: Env, files: Arc<dyn Files>) -> Arc<LastKnown> {
+    pub async fn load(env: Env, files: Arc<dyn Files>) -> Arc<LastKnownResults> {
         let mut table = Table::default();
         for name in list_or_warn(&*files).await {
-            // The temporary file of an interrupted write has another name.
+            // Load only files whose name is a digest. This excludes, for example, the temporary file of an interrupted
+            // write.
             if let Ok(key) = Digest::parse(&name) {
                 match files.read(&name).await.and_then(|bytes| files::decode(&bytes)) {
                     Ok(record) => {
@@ -56,7 +58,7 @@ impl LastKnown {
             remove_or_warn(&*files, &name).await;
         }
         let (changed, written, stale_restrictions) = Default::default();
-        Arc::new(LastKnown { env, files, table: Mutex::new(table), changed, written, stale_restrictions })
+        Arc::new(LastKnownResults { env, files, table: Mutex::new(table), changed, written, stale_restrictions })
     }
 
     /// Removes all saved results.
@@ -66,24 +68,25 @@ impl LastKnown {
         }
     }
 
-    /// Returns the slot of the result that the parts of `name` identify.
+    /// Returns a handle to the result identified by the strings in `name`.
     pub fn slot(self: &Arc<Self>, class: Class, name: &[&str]) -> Slot {
         let key = digest_of(name);
         self.table.lock().acquire(self.env.now(), key, class);
         Slot { store: Arc::clone(self), key, class }
     }
 
-    /// Returns a result without marking it as used. The arguments are as for [`LastKnown::slot`] and [`Slot::get`].
+    /// Returns a result without marking it as used. The arguments are as for [`LastKnownResults::slot`] and
+    /// [`Slot::get`].
     pub fn peek(&self, name: &[&str], context: &Digest) -> Option<Arc<Record>> {
         self.table.lock().get(&digest_of(name), context)
     }
 
-    /// The current revision. Read it before sending the request whose response is to be saved.
+    /// Returns the current revision. To save a response, the caller must read the revision before sending the request.
     pub fn revision(&self) -> Revision {
         self.table.lock().revision()
     }
 
-    /// The number of queries that use a saved restriction, because no server has answered them yet.
+    /// The number of queries that use a saved `Class::Restriction` result, because no server has answered them yet.
     pub fn stale_restrictions(&self) -> usize {
         self.stale_restrictions.load(Ordering::Relaxed)
     }
@@ -117,14 +120,15 @@ impl LastKnown {
         let Some(record) = &write.record else { return self.files.remove(&name).await };
         let result = self.files.replace(&name, files::encode(record)).await;
         if result.is_err() && record.class == Class::Restriction {
-            // The previous version may allow what is now denied. A removal also works on a full disk.
+            // Remove the previous version, because it may allow access that is now denied. A removal succeeds even on a
+            // full disk.
             self.files.remove(&name).await?;
         }
         result
     }
 }
 
-/// Returns a digest that identifies a sequence of texts.
+/// Returns a digest that identifies a sequence of strings.
 pub fn digest_of(parts: &[&str]) -> Digest {
     Digest::of(&postcard::to_allocvec(parts).expect("strings can be serialized"))
 }
@@ -140,16 +144,16 @@ async fn remove_or_warn(files: &dyn Files, name: &str) {
     }
 }
 
-/// A handle to one result. The result is kept for as long as it has a handle, and for some time afterward.
+/// A handle to one saved result. The result is kept while any handle to it exists, and for some time afterward.
 pub struct Slot {
-    store: Arc<LastKnown>,
+    store: Arc<LastKnownResults>,
     key: Digest,
     class: Class,
 }
 
 impl Slot {
     /// The store that holds the result.
-    pub fn store(&self) -> &LastKnown {
+    pub fn store(&self) -> &LastKnownResults {
         &self.store
     }
 
@@ -158,8 +162,8 @@ impl Slot {
         self.store.table.lock().get(&self.key, context)
     }
 
-    /// Replaces the result, or removes it if `value` is `None`. For a restriction, returns once a power cut can no longer
-    /// bring the previous version back.
+    /// Replaces the result, or removes it if `value` is `None`. For a `Class::Restriction` result, waits up to
+    /// `WRITE_TIMEOUT` for the write, so that a power cut cannot restore the previous version.
     pub async fn set(&self, context: Digest, value: Option<Vec<u8>>, order: ResponseOrder) {
         let (store, record) = (&self.store, value.map(|value| Record { class: self.class, context, value }));
         if !store.table.lock().update(&self.key, record, order) {
@@ -167,18 +171,20 @@ impl Slot {
         }
         if self.is_unwritten() {
             store.changed.notify_one();
-            self.sync_restriction().await;
+            self.wait_for_restriction_write().await;
         }
     }
 
-    /// Waits for the write of a restriction that another handle has just set. Returns at once for other classes.
-    pub async fn sync_restriction(&self) {
-        if self.class == Class::Restriction && timeout(WRITE_TIMEOUT, self.until_written()).await.is_err() {
+    /// For a `Class::Restriction` result, waits for a pending write, which another handle may have started. Returns at
+    /// once for other classes.
+    pub async fn wait_for_restriction_write(&self) {
+        if self.class == Class::Restriction && timeout(WRITE_TIMEOUT, self.wait_until_written()).await.is_err() {
             tracing::warn!("the disk is slow: applying a change of the mesh or of ACLs before it is saved");
         }
     }
 
-    /// Counts a query in [`LastKnown::stale_restrictions`] until the guard is dropped. Other classes are not counted.
+    /// Counts a query in [`LastKnownResults::stale_restrictions`] until the guard is dropped. Returns `None` unless the
+    /// result is a `Class::Restriction`.
     pub fn mark_stale(&self) -> Option<StaleGuard> {
         (self.class == Class::Restriction).then(|| {
             if self.store.stale_restrictions.fetch_add(1, Ordering::Relaxed) == 0 {
@@ -192,7 +198,7 @@ impl Slot {
         self.store.table.lock().is_unwritten(&self.key)
     }
 
-    async fn until_written(&self) {
+    async fn wait_until_written(&self) {
         loop {
             let mut written = pin!(self.store.written.notified());
             written.as_mut().enable();
@@ -211,8 +217,8 @@ impl Drop for Slot {
     }
 }
 
-/// Marks a query as using a saved restriction.
-pub struct StaleGuard(Arc<LastKnown>);
+/// Marks a query as using a saved `Class::Restriction` result.
+pub struct StaleGuard(Arc<LastKnownResults>);
 
 impl Drop for StaleGuard {
     fn drop(&mut self) {

@@ -8,8 +8,8 @@ use super::*;
 
 const NAME: &[&str] = &["intentions"];
 
-async fn start(data_dir: &Path) -> Slot {
-    let store = LastKnown::load(Env::real(), Arc::new(SystemFiles::new(data_dir))).await;
+async fn start_store_and_open_slot(data_dir: &Path) -> Slot {
+    let store = LastKnownResults::load(Env::real(), Arc::new(SystemFiles::new(data_dir))).await;
     tokio::spawn(Arc::clone(&store).run());
     store.slot(Class::Restriction, NAME)
 }
@@ -17,12 +17,12 @@ async fn start(data_dir: &Path) -> Slot {
 async fn save(slot: &Slot, value: &str) {
     let order = ResponseOrder { requested: slot.store().revision(), index: 1 };
     slot.set(digest_of(&[]), Some(value.into()), order).await;
-    // A busy disk can outlast the timeout of `set`.
-    slot.until_written().await;
+    // Wait for the write, because `set` may time out first on a busy disk.
+    slot.wait_until_written().await;
 }
 
 async fn value_after_restart(data_dir: &Path) -> Option<Vec<u8>> {
-    start(data_dir).await.get(&digest_of(&[])).map(|record| record.value.clone())
+    start_store_and_open_slot(data_dir).await.get(&digest_of(&[])).map(|record| record.value.clone())
 }
 
 fn file_path(data_dir: &Path) -> PathBuf {
@@ -30,9 +30,9 @@ fn file_path(data_dir: &Path) -> PathBuf {
 }
 
 #[tokio::test]
-async fn a_result_survives_a_restart_in_a_private_file() {
+async fn a_result_is_stored_in_a_private_file_and_survives_a_restart() {
     let directory = tempfile::tempdir().unwrap();
-    save(&start(directory.path()).await, "allow").await;
+    save(&start_store_and_open_slot(directory.path()).await, "allow").await;
     assert_eq!(value_after_restart(directory.path()).await.unwrap(), b"allow");
     assert_eq!(fs::metadata(file_path(directory.path())).unwrap().permissions().mode() & 0o777, 0o600);
 }
@@ -40,7 +40,7 @@ async fn a_result_survives_a_restart_in_a_private_file() {
 #[tokio::test]
 async fn a_damaged_file_is_removed() {
     let directory = tempfile::tempdir().unwrap();
-    save(&start(directory.path()).await, "allow").await;
+    save(&start_store_and_open_slot(directory.path()).await, "allow").await;
     let path = file_path(directory.path());
     let mut bytes = fs::read(&path).unwrap();
     *bytes.last_mut().unwrap() ^= 1;
@@ -50,9 +50,9 @@ async fn a_damaged_file_is_removed() {
 }
 
 #[tokio::test]
-async fn a_failed_write_removes_the_previous_restriction() {
+async fn a_failed_write_of_a_restriction_removes_the_previously_stored_version() {
     let directory = tempfile::tempdir().unwrap();
-    let slot = start(directory.path()).await;
+    let slot = start_store_and_open_slot(directory.path()).await;
     save(&slot, "allow").await;
     // A directory in place of the temporary file makes the write fail.
     fs::create_dir(file_path(directory.path()).with_extension("tmp")).unwrap();

@@ -1,8 +1,9 @@
 //! The datacenter's feature level: whether a level is reached, requested, or blocked by older agents.
 //!
-//! The rules are in [`agent_core::level`]. Only the leader raises the level, in the loop that also adds servers, so an
-//! older server cannot join while the level is being raised. A server requests a level with a gossip tag, which leaders
-//! of older versions ignore and future leaders also see. Nothing is written until a level is requested.
+//! The rules are in [`agent_core::level`]. Only the leader raises the level. It does so in the same loop that adds
+//! servers, so an older server cannot join while the level is being raised. A server requests a level with a gossip
+//! tag. A leader that runs an older version ignores the tag, but the tag remains visible to the next leader. Nothing is
+//! written until a level is requested.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -19,7 +20,7 @@ use tokio::sync::Notify;
 pub struct FeatureLevels {
     store: Arc<Store>,
     wanted: AtomicU32,
-    /// The level that replaces a lower one in this server's gossip tags.
+    /// The minimum level that this server advertises in its gossip tags.
     advertised: AtomicU32,
     wished: Notify,
     /// The agents' levels as last observed. Set only after a level has been requested.
@@ -69,13 +70,14 @@ impl FeatureLevels {
     /// Requests `level`. The leader raises the datacenter to that level once all agents support it.
     pub fn request_level(&self, level: Level) {
         if self.wanted.fetch_max(level, Ordering::Relaxed) < level {
-            // The view from an earlier request may be outdated.
+            // Discard the agents' levels that were observed for an earlier request, because they may be outdated.
             self.view.store(None);
             self.wished.notify_one();
         }
     }
 
-    /// Raises the level that this server advertises. A server whose update was unconfirmed has advertised a lower one.
+    /// Raises the level that this server advertises. A server advertises a lower level while its software update is
+    /// unconfirmed.
     pub fn advertise_level(&self, level: Level) {
         self.advertised.store(level, Ordering::Relaxed);
         self.wished.notify_one();
@@ -137,12 +139,12 @@ impl FeatureLevels {
     }
 
     /// Resolves when this server requests or advertises a higher level than before.
-    pub(crate) async fn level_requested(&self) {
+    pub(crate) async fn wait_for_level_request(&self) {
         self.wished.notified().await;
     }
 
     /// Records the agents' current levels and wakes waiters.
-    pub(crate) fn set_view(&self, view: View) {
+    pub(crate) fn set_agent_levels_view(&self, view: View) {
         self.view.store(Some(Arc::new(view)));
         self.looked.notify_waiters();
     }
@@ -182,19 +184,19 @@ mod tests {
             let levels = Arc::clone(&levels);
             async move { levels.try_reach_level(1).await }
         });
-        levels.level_requested().await;
+        levels.wait_for_level_request().await;
         assert_eq!((levels.pending_level(), levels.has_reached(1)), (1, false));
-        levels.set_view(view_of_agent_levels(&[("n1", 1), ("n2", 1)]));
+        levels.set_agent_levels_view(view_of_agent_levels(&[("n1", 1), ("n2", 1)]));
         raise_to(&store, 1);
         assert_eq!(waits.await.unwrap(), Ok(()));
         assert_eq!((levels.pending_level(), levels.has_reached(1)), (0, true));
     }
 
     #[tokio::test]
-    async fn a_blocked_feature_level_error_names_the_outdated_agents() {
+    async fn the_error_for_an_unavailable_feature_level_lists_the_outdated_agents() {
         let levels = FeatureLevels::new(Arc::new(Store::new(State::default())));
         levels.request_level(1);
-        levels.set_view(view_of_agent_levels(&[("n1", 1), ("n2", 0), ("n3", 0)]));
+        levels.set_agent_levels_view(view_of_agent_levels(&[("n1", 1), ("n2", 0), ("n3", 0)]));
         let older = levels.try_reach_level(1).await.unwrap_err();
         assert_eq!(
             older.to_string(),

@@ -1,4 +1,4 @@
-//! The leader's duties: registers members, expires sessions and documents, and reaps tombstones.
+//! The leader's duties: registering members, expiring sessions and documents, and reaping tombstones.
 //!
 //! The rules are state machines in `agent_core`. This loop feeds them events and proposes their commands. On a follower
 //! it only waits for leadership.
@@ -103,7 +103,7 @@ pub async fn run(mut deps: Deps, stop: impl Future<Output = ()>) {
         let event = tokio::select! {
             biased;
             () = &mut stop => Event::Stop,
-            leadership = deps.consensus.leadership_changed(&seen) => Event::Leadership(leadership),
+            leadership = deps.consensus.wait_for_leadership_change(&seen) => Event::Leadership(leadership),
             Some(id) = deps.renewed.recv() => Event::Renewed(id),
             () = &mut sessions_changed => Event::SessionsChanged,
             () = &mut expiries_changed, if seen.is_self => Event::ExpiriesChanged,
@@ -152,8 +152,8 @@ struct LeaderDuties {
     sessions: SessionTimer,
     tombstones: TombstoneTimer,
     documents: DocumentTimer,
-    /// The sessions that the timer tracks. This is not a snapshot of the whole state, which would keep deleted keys in
-    /// memory.
+    /// The sessions that the timer tracks. Only the sessions are stored, because a snapshot of the whole state would
+    /// keep deleted keys in memory.
     known: OrdMap<SessionId, Arc<Session>>,
     /// The roster version of the last reconciliation.
     members: u64,
@@ -169,8 +169,9 @@ impl LeaderDuties {
         self.known = deps.store.read(|state| state.sessions.clone());
         let leases = self.known.values().map(|session| Lease::of(session)).collect();
         self.step_session_timer(deps, session_timer::Input::BecameLeader(leases)).await;
-        // The last writes of the previous leader may not be applied yet. If one marks a node as failed that has since
-        // returned, only the next periodic reconciliation would correct it.
+        // Wait until the previous leader's last writes are applied. One of those writes may record the failure of a
+        // node that has since recovered. Without the wait, the node would stay marked as failed until the next periodic
+        // reconciliation.
         if let Err(error) = deps.consensus.barrier(ReadMode::Lease).await {
             tracing::debug!(%error, "reconciling the catalog before all earlier writes are applied");
         }
@@ -272,7 +273,8 @@ async fn run_timed(deps: &Deps, timer: Timer, duty: impl Future<Output = ()>) {
     deps.metrics.record_duration(timer, started.elapsed().as_secs_f64() * 1000.0);
 }
 
-/// Proposes a command. A failed command is retried: soon by the session timer, or else at the next reconciliation.
+/// Proposes a command, and logs a failure. The session timer retries its own failed commands soon. Other failed
+/// commands are retried at the next reconciliation.
 pub async fn propose(deps: &Deps, command: Command, what: &str) {
     if let Err(error) = propose::propose(&deps.consensus, &deps.levels, &deps.metrics, command).await {
         tracing::warn!(error = %error, "could not {what}");

@@ -1,6 +1,7 @@
 //! The single path by which this agent proposes commands.
 //!
-//! It holds back commands that older agents cannot read, records metrics, and generates proposal IDs and timestamps.
+//! This module holds back commands that older agents cannot read, records metrics, and generates proposal IDs and
+//! timestamps.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -98,11 +99,12 @@ fn timer_metric_for(command: &Command) -> Option<Timer> {
 }
 
 /// Returns a function that generates the ID and timestamp of each proposal. While a lock delay is active, the timestamp
-/// does not follow steps of the wall clock.
+/// ignores jumps of the wall clock.
 pub fn proposal_id_and_time_generator(env: Env, store: Arc<Store>) -> ProposalStampFn {
     let time = Mutex::new(ProposalTime::default());
     Arc::new(move || {
-        // Every server logs the upper 64 bits of the proposal ID as the request ID.
+        // Put the request ID in the upper 64 bits of the proposal ID, because every server logs those bits as the
+        // request ID.
         let request = RequestId::current().unwrap_or(RequestId(env.random.u64()));
         let id = (u128::from(request.0) << 64) | u128::from(env.random.u64());
         let matters = |now_ms| store.read(|state| state.has_lock_delay(now_ms));

@@ -1,7 +1,8 @@
 //! The loop that bootstraps a cluster and runs autopilot.
 //!
-//! It passes the gossip and Raft state to autopilot and applies one membership change at a time. The first leader
-//! stores the autopilot configuration. A single server sleeps until it discovers another.
+//! The loop passes the gossip and Raft state to autopilot, and applies one membership change at a time. The first
+//! leader stores the autopilot configuration. In a single-server cluster, the loop sleeps until another server is
+//! discovered.
 
 mod health;
 mod level;
@@ -97,9 +98,9 @@ pub async fn run(mut deps: Deps, stop: impl Future<Output = ()>) {
         let event = tokio::select! {
             biased;
             () = &mut stop => Event::Stop,
-            _ = deps.consensus.leadership_changed(&leadership) => Event::Changed,
+            _ = deps.consensus.wait_for_leadership_change(&leadership) => Event::Changed,
             _ = deps.gossip.roster_changed(known.version) => Event::Changed,
-            () = deps.levels.level_requested() => Event::Changed,
+            () = deps.levels.wait_for_level_request() => Event::Changed,
             Ok(()) = deps.wan_port.changed() => Event::Changed,
             () = &mut ca_changed => Event::Changed,
             _ = look.tick(), if has_company => Event::Look,
@@ -114,7 +115,7 @@ pub async fn run(mut deps: Deps, stop: impl Future<Output = ()>) {
 /// Records Raft metrics: counts an election if this server started one after `counted_term`, and samples each
 /// follower's last contact time.
 fn record_metrics(deps: &Deps, counted_term: &mut u64) {
-    if let Some(term) = deps.consensus.term_if_own_candidacy().filter(|term| term > counted_term) {
+    if let Some(term) = deps.consensus.current_term_if_campaigned().filter(|term| term > counted_term) {
         *counted_term = term;
         deps.metrics.count(Counter::RaftCandidate);
     }
@@ -127,11 +128,11 @@ fn record_metrics(deps: &Deps, counted_term: &mut u64) {
 /// values last published.
 async fn publish_gossip_tags(deps: &Deps, told: &mut gossip::MemberIdentity) {
     if let Some(cluster) = deps.consensus.cluster_id() {
-        // The cluster ID never changes.
+        // Ignore the error if the ID is already set, because the cluster ID never changes.
         let _ = deps.cluster.set(cluster);
     }
     let now = (deps.cluster.get().copied(), deps.levels.pending_level(), *deps.wan_port.borrow());
-    let ca = deps.store.read(State::advertised_ca);
+    let ca = deps.store.read(State::advertised_ca_fingerprint);
     let level = told.level.max(deps.levels.advertised_level());
     if now == (told.cluster, told.wants, told.wan_port) && ca == told.ca && level == told.level {
         return;
@@ -157,7 +158,7 @@ async fn maybe_bootstrap(
     if deps.expect < 2 || !deps.consensus.servers().is_empty() {
         return;
     }
-    match autopilot::bootstrap_servers(deps.expect, candidates) {
+    match autopilot::select_bootstrap_servers(deps.expect, candidates) {
         Ok(None) => {}
         Ok(Some(founders)) => {
             let servers: Vec<Server> = founders.iter().map(|known| raft_server_from_gossip(known, true)).collect();

@@ -49,8 +49,8 @@ pub enum RateLimitKind {
     Read,
     /// Writes that this server receives.
     Write,
-    /// Mesh connections from other datacenters. They have the rate of reads, but their own budget, so that visitors
-    /// cannot use up the budget of management requests.
+    /// Mesh connections from other datacenters. They are limited to `read_rate`, but have a separate budget, so that
+    /// mesh traffic cannot use up the budget of management requests.
     Tunnel,
 }
 

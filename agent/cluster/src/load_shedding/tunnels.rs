@@ -1,7 +1,7 @@
 //! Keeps the mesh connections from other datacenters within a share of the memory limit.
 //!
-//! Their number depends on the visitors of a gateway elsewhere, which knows nothing of this server's memory. Without a
-//! bound, those visitors could make this server reject the requests that manage it.
+//! The number of these connections (tunnels) depends on the clients of a remote gateway, which knows nothing of this
+//! server's memory. Without a bound, those clients could make this server reject management requests.
 
 use std::sync::Arc;
 
@@ -12,11 +12,13 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 use super::{LoadShedding, low_memory_error};
 
-/// The bytes of the memory limit that allow one tunnel. A tunnel whose reader has stalled fills about half of them.
-const LIMIT_BYTES_PER_TUNNEL: u64 = 256 << 10;
+/// The memory limit divided by this number is the maximum number of tunnels. A tunnel with a stalled reader buffers
+/// about half this many bytes.
+const MEMORY_BUDGET_PER_TUNNEL_BYTES: u64 = 256 << 10;
 
-/// A quarter of the allowed tunnels are shed like the clients of a gateway. The others are shed as soon as the server
-/// rejects new data, which may be a rollout. This is the divisor for that share.
+/// One in this many allowed tunnels is protected (25%). A protected tunnel is closed only at the load shedding level at
+/// which a gateway disconnects its clients. The other tunnels are closed as soon as the server starts to reject new
+/// data, because the rejected data may belong to a rollout.
 const PROTECTED_TUNNELS_DIVISOR: usize = 4;
 
 /// The number of tunnels that fit in a memory limit.
@@ -28,28 +30,28 @@ pub(super) struct TunnelBudget {
 
 impl TunnelBudget {
     pub fn new(limit_bytes: u64) -> TunnelBudget {
-        let tunnels_max = (limit_bytes / LIMIT_BYTES_PER_TUNNEL).min(1 << 20) as usize;
+        let tunnels_max = (limit_bytes / MEMORY_BUDGET_PER_TUNNEL_BYTES).min(1 << 20) as usize;
         TunnelBudget { free: Arc::new(Semaphore::new(tunnels_max)), tunnels_max }
     }
 }
 
-/// A tunnel's share of the memory limit. The default is for an agent without a limit.
+/// A tunnel's share of the memory limit. An agent without a memory limit uses the `Default` value.
 #[derive(Debug, Default)]
-pub struct TunnelSlot(Option<Share>);
+pub struct TunnelSlot(Option<TunnelReservation>);
 
 #[derive(Debug)]
-struct Share {
+struct TunnelReservation {
     _permit: OwnedSemaphorePermit,
     level: watch::Receiver<Level>,
     must_close: fn(Level) -> bool,
 }
 
 impl TunnelSlot {
-    /// Holds the share, and resolves when memory is so short that the tunnel must be closed.
+    /// Holds the slot, and resolves when memory is so low that the tunnel must be closed.
     pub async fn until_out_of_memory(self) {
         let Some(mut share) = self.0 else { return std::future::pending().await };
         let must_close = share.must_close;
-        // An error means that the agent is stopping.
+        // Ignore the result, because an error only means that the agent is stopping.
         drop(share.level.wait_for(|level| must_close(*level)).await);
     }
 }
@@ -73,8 +75,8 @@ impl LoadShedding {
                 format!("limits.memory allows this server only {tunnels_max} mesh connections from other datacenters");
             ApiError::new(StatusCode::SERVICE_UNAVAILABLE, why)
         })?;
-        self.record_received_bytes(LIMIT_BYTES_PER_TUNNEL / 2);
-        Ok(TunnelSlot(Some(Share { _permit: permit, level: limited.level.subscribe(), must_close })))
+        self.record_received_bytes(MEMORY_BUDGET_PER_TUNNEL_BYTES / 2);
+        Ok(TunnelSlot(Some(TunnelReservation { _permit: permit, level: limited.level.subscribe(), must_close })))
     }
 }
 
@@ -88,8 +90,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_tunnel_beyond_the_memory_limit_is_rejected_until_another_closes() {
-        let shedding = LoadShedding::with_limit(LIMIT_BYTES_PER_TUNNEL);
+    fn a_new_tunnel_is_rejected_while_open_tunnels_fill_the_memory_limit() {
+        let shedding = LoadShedding::with_limit(MEMORY_BUDGET_PER_TUNNEL_BYTES);
         let first = shedding.admit_tunnel().unwrap();
         assert!(shedding.admit_tunnel().is_err());
         drop(first);
@@ -97,8 +99,8 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn tunnels_beyond_a_quarter_of_the_budget_make_room_for_new_data() {
-        let (shedding, wait) = (LoadShedding::with_limit(4 * LIMIT_BYTES_PER_TUNNEL), Duration::from_secs(1));
+    async fn unprotected_tunnels_are_closed_first_under_memory_pressure() {
+        let (shedding, wait) = (LoadShedding::with_limit(4 * MEMORY_BUDGET_PER_TUNNEL_BYTES), Duration::from_secs(1));
         let (first, second) = (shedding.admit_tunnel().unwrap(), shedding.admit_tunnel().unwrap());
         shedding.set_shedding_level(Level::Caches);
         assert!(timeout(wait, second.until_out_of_memory()).await.is_ok() && shedding.admit_tunnel().is_err());

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use agent_core::Instant;
 use agent_core::acl::jwt::{Jwt, RemoteKeys};
-use agent_core::acl::key_cache::{KeyCache, MAX_AGE};
+use agent_core::acl::key_cache::{FRESH_KEYS_AGE_MAX, KeyCache};
 use agent_core::acl::key_set::{KeySet, KeySetError, OidcDiscoveryDocument};
 use agent_runtime::env::Env;
 use agent_runtime::task::spawn;
@@ -50,12 +50,18 @@ impl Issuer {
         }
         let client =
             Client::new(&source.ca_pem).map_err(|error| MethodError::InvalidCa { setting: ca_setting, error })?;
-        Ok(Issuer { source, url, client, cache: Mutex::new(KeyCache::new(MAX_AGE)), fetching: Arc::default() })
+        Ok(Issuer {
+            source,
+            url,
+            client,
+            cache: Mutex::new(KeyCache::new(FRESH_KEYS_AGE_MAX)),
+            fetching: Arc::default(),
+        })
     }
 
     /// Returns the keys for verifying `token`. Uses the cached keys if they are fresh and one of them signed the token.
     /// Otherwise, fetches the issuer's keys, subject to the backoff.
-    pub(super) async fn keys_for(
+    pub(super) async fn verification_keys_for_token(
         self: Arc<Self>,
         env: &Env,
         method: &str,

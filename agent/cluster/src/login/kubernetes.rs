@@ -16,7 +16,7 @@ use url::Url;
 
 use super::{LoginError, MethodError};
 
-/// The time limit of a review, including the wait for a slot.
+/// The time limit of a token review, including any wait caused by the limit on concurrent reviews.
 const REVIEW_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The maximum number of token reviews in flight for one auth method.
@@ -28,7 +28,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 enum Failure {
     /// The token is invalid. The client receives the reason.
     Rejected(ReviewError),
-    /// The API server did not decide whether the token is valid. The reason is logged.
+    /// The API server gave no decision about the token. The reason is logged.
     Unavailable(String),
 }
 

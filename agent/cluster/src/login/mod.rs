@@ -1,6 +1,8 @@
-//! Authenticates logins, with requests to a JWT issuer or a Kubernetes API server where the auth method needs them.
+//! Authenticates logins. Depending on the auth method, this requires requests to a JWT issuer or a Kubernetes API
+//! server.
 //!
-//! Login needs no token, so errors sent to the client omit addresses and causes. The server logs those details instead.
+//! A login request is unauthenticated, so errors sent to the client omit addresses and causes. The server logs those
+//! details instead.
 
 mod error;
 mod issuer;
@@ -57,7 +59,7 @@ struct CacheEntry {
     /// The modify index of the auth method. Any change to the method evicts its cached keys.
     modify_index: Index,
     /// The settings of the auth method. A cache lookup compares the settings as well as the modify index, because after
-    /// a restore the same index can belong to other settings.
+    /// a snapshot restore the same index can belong to different settings.
     settings: Map<String, Value>,
     verifier: Verifier,
 }
@@ -87,7 +89,7 @@ impl Authenticator {
         match self.get_or_create_verifier(store, method, settings)? {
             Verifier::StaticKeys => Ok(jwt::verify(token, settings, env.clock.wall_ms())?),
             Verifier::Issuer(issuer) => {
-                let keys = issuer.keys_for(env, &method.id, &parsed).await?;
+                let keys = issuer.verification_keys_for_token(env, &method.id, &parsed).await?;
                 Ok(parsed.verify(&keys, settings, env.clock.wall_ms())?)
             }
             Verifier::Kubernetes(reviewer) => {

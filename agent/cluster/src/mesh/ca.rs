@@ -20,13 +20,14 @@ use super::SigningLimits;
 use super::root::new_root;
 use crate::{Server, ServerError};
 
-/// How often the root's expiry is checked. Unlike a deadline, polling detects a step of the wall clock.
-const CHECK_INTERVAL: Duration = Duration::from_secs(3600);
+/// How often the root certificate's expiry is checked. The check polls, because sleeping until a deadline would not
+/// detect a step of the wall clock.
+const ROOT_EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// Why an operation of the mesh CA failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CaError {
-    /// The mesh is not enabled. Clients match on the first part of the message, which is Consul's.
+    /// The mesh is not enabled. The first part of the message is the same as in Consul, because clients match on it.
     #[error("Connect must be enabled in order to use this endpoint: set connect {{ enabled = true }} on the servers")]
     Disabled,
     /// No root certificate could be created from the agent's configuration.
@@ -102,8 +103,8 @@ impl MeshCa<'_> {
         Ok(ca)
     }
 
-    /// Replaces the CA settings. A new key or certificate rotates the root. `cluster_id` replaces the trust domain only
-    /// if the root is rotated.
+    /// Replaces the CA settings. If the settings contain a new key or certificate, the root is rotated. `cluster_id`
+    /// replaces the trust domain only if the root is rotated.
     ///
     /// # Errors
     /// The settings are invalid or could not be stored.
@@ -136,7 +137,8 @@ impl MeshCa<'_> {
         let _permit = self.limits.admit(&ca.config, self.server.env.now())?;
         let signer = issue::SigningCa::read(root.certificate.as_bytes(), root.private_key.as_bytes())
             .map_err(|error| RootError::Unusable(error.to_string()))?;
-        // An ingress gateway presents its leaf certificate to clients outside the mesh, which verify a DNS name.
+        // Add DNS names to the leaf certificate of an ingress gateway, because clients outside the mesh verify a DNS
+        // name.
         let ingress = self.server.read(|state| Entry::find(state, Kind::IngressGateway, service));
         let ingress = ingress.filter(|entry| entry.name.eq_ignore_ascii_case(service));
         let dns_names =
@@ -160,8 +162,8 @@ impl MeshCa<'_> {
                     Err(error) => tracing::warn!(%error, "could not renew the mesh root certificate"),
                 }
             }
-            // A timeout and a change both lead to the next check.
-            let _ = tokio::time::timeout(CHECK_INTERVAL, changed).await;
+            // Ignore the result: the loop checks the root again after either a timeout or a change.
+            let _ = tokio::time::timeout(ROOT_EXPIRY_CHECK_INTERVAL, changed).await;
         }
     }
 
@@ -177,7 +179,8 @@ impl MeshCa<'_> {
         self.read_stored_ca()
     }
 
-    /// Reads the CA after it has been written. It exists unless a concurrent snapshot restore has removed it.
+    /// Reads the CA after a write has stored it. The CA is missing only if a concurrent snapshot restore has removed
+    /// it.
     fn read_stored_ca(&self) -> Result<StoredCa, CaError> {
         self.server.read(State::mesh_ca_record).ok_or(CaError::Server(ServerError::Conflict))
     }

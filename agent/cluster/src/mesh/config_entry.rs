@@ -59,8 +59,8 @@ pub async fn put(server: Server<'_>, mut entry: Entry, cas: Option<Index>) -> Re
     Ok(is_written)
 }
 
-/// Rejects a config entry that an older agent would ignore. Replicated entries skip this feature level check, because
-/// holding one back would also delay every later intention.
+/// Rejects a config entry that an older agent would ignore. Entries replicated from another datacenter skip this
+/// feature level check, because holding back one entry would also delay every intention replicated after it.
 async fn require_entry_feature_level(server: Server<'_>, entry: &Entry) -> Result<(), ServerError> {
     if entry.required_feature_level() <= level::MESH || server.levels.has_reached(entry.required_feature_level()) {
         return Ok(());
@@ -95,15 +95,16 @@ pub async fn delete(server: Server<'_>, kind: Kind, name: &str, cas: Option<Inde
     Ok(server.write_documents(vec![entry.delete(cas)]).await?)
 }
 
-/// Creates the entries of `config_entries.bootstrap` that do not exist.
+/// Creates each entry of `config_entries.bootstrap` that does not exist yet.
 pub async fn bootstrap(server: Server<'_>, configured: &[Value]) {
     if configured.is_empty() {
         return;
     }
-    // Invalid entries were reported when the configuration was loaded.
+    // Skip invalid entries silently, because they were already reported when the configuration was loaded.
     let read = |written| Entry::read(written).ok().and_then(|mut entry| check(&mut entry).is_ok().then_some(entry));
     let mut entries: Vec<Entry> = configured.iter().filter_map(read).collect();
-    // All other entries depend on the protocol that the defaults set, and routers and splitters depend on resolvers.
+    // Store the proxy and service defaults first, because they set the protocol that all other entries depend on. Store
+    // resolvers before the routers and splitters that depend on them.
     let rank = |entry: &Entry| chain::CHAIN_ENTRY_KINDS.iter().position(|kind| *kind == entry.kind);
     entries.sort_by_key(|entry| {
         (
@@ -132,7 +133,7 @@ async fn create_if_missing(server: Server<'_>, entry: &Entry) -> Result<(), Entr
     Ok(())
 }
 
-/// Logs stored entries with unsupported fields, once the state is current.
+/// Waits until this server's state is current, and then logs a warning for each stored entry with unsupported fields.
 pub async fn log_stored_entry_warnings(server: Server<'_>) {
     while server.barrier().await.is_err() {
         tokio::time::sleep(RETRY_INTERVAL).await;
@@ -157,5 +158,5 @@ fn validate_discovery_chains(
     let before = server.read(|state| Entry::list(state, None));
     let is_other = |entry: &&Entry| entry.kind != changed.kind || !entry.name.eq_ignore_ascii_case(&changed.name);
     let after: Vec<Entry> = before.iter().filter(is_other).chain(replacement).cloned().collect();
-    chain::check_change(&before, &after, &changed.name, server.datacenter).map_err(EntryError::BrokenChain)
+    chain::check_chains_after_change(&before, &after, &changed.name, server.datacenter).map_err(EntryError::BrokenChain)
 }

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::SigningLimits;
 
-/// The maximum interval between renewal checks. Polling detects a step of the wall clock.
+/// The maximum interval between renewal checks. The checks are periodic so that they detect a step of the wall clock.
 const RENEWAL_CHECK_INTERVAL_MAX: Duration = Duration::from_secs(60);
 
 /// Access to the mesh CA: direct on a server, and by RPC on a client agent.

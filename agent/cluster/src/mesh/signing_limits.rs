@@ -14,7 +14,8 @@ use super::CaError;
 #[derive(Default)]
 pub struct SigningLimits {
     bucket: Mutex<TokenBucket>,
-    /// A reference count of the signing operations in flight, each of which holds a clone.
+    /// Counts the signing operations in flight. Each operation holds a clone of this `Arc`, so the reference count
+    /// tracks their number.
     in_flight: Arc<()>,
 }
 

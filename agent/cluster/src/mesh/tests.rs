@@ -62,7 +62,7 @@ async fn a_blocking_query_renews_a_one_hour_leaf_after_thirty_minutes() {
 }
 
 #[tokio::test]
-async fn an_enabled_mesh_creates_exactly_one_ca() {
+async fn exactly_one_ca_is_created_when_the_mesh_is_enabled() {
     let mesh = TestMesh::start().await;
     let unconfigured = MeshCa { initial_config: None, ..mesh.ca() };
     assert_eq!(unconfigured.get_or_create().await.err(), Some(CaError::Disabled));
@@ -85,7 +85,7 @@ async fn a_new_key_causes_exactly_one_root_rotation() {
 }
 
 #[tokio::test]
-async fn signing_a_leaf_renews_an_expiring_root_without_changing_the_root_key() {
+async fn an_expiring_root_is_renewed_with_the_same_key_when_a_leaf_is_signed() {
     let mesh = TestMesh::start().await;
     let before = mesh.stored_ca().await.roots.remove(0);
     mesh.test.advance_minutes(11 * 60);

@@ -20,7 +20,7 @@ use tokio::sync::watch;
 
 pub use supervisor::{Deps, run};
 
-/// Delivers notifications. The agent's plugins implement it, and the simulator replaces it.
+/// Delivers notifications. The agent's plugins implement this trait, and the simulator supplies its own implementation.
 pub trait NotificationSender: Send + Sync {
     /// Makes one delivery attempt of bounded duration for the notifier `name`. An error contains no secrets.
     fn send<'a>(
@@ -30,7 +30,8 @@ pub trait NotificationSender: Send + Sync {
         notification: &'a Notification,
     ) -> BoxFuture<'a, Result<(), DeliveryError>>;
 
-    /// Sends open alerts again in the same way, if the notifier's receiver needs that.
+    /// Makes one attempt to send the open alerts again, if the notifier's receiver needs such repeats. As with `send`,
+    /// the duration is bounded and an error contains no secrets.
     fn repeat<'a>(
         &'a self,
         name: &'a str,

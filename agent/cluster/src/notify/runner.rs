@@ -19,12 +19,12 @@ use tokio::sync::watch;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::supervisor::{Deps, RETRY_AFTER};
+use super::supervisor::{Deps, STATE_ACCESS_RETRY_DELAY};
 
 /// The minimum time between two passes over all sites.
 const SITE_SCAN_INTERVAL_MIN: Duration = Duration::from_secs(2);
 
-const TASK_FAILED: &str = "the delivery ended with an internal error";
+const TASK_FAILED_MESSAGE: &str = "the delivery ended with an internal error";
 
 /// Resolves at or after `earliest`, once a site's record, connection or report has changed. The future is safe to
 /// cancel.
@@ -40,7 +40,7 @@ async fn sites_changed(sites: &mut watch::Receiver<u64>, records: &mut Watch, ea
 /// Runs until the task is aborted. `leadership` is the term in which this server is the leader.
 pub(super) async fn run(deps: Arc<Deps>, name: String, settings: NotifierSettings, leadership: Leadership) {
     let mut reloaded = deps.notifiers.declared.subscribe();
-    // A reload may have happened since this task was spawned.
+    // Read the current settings, because a reload may have happened since this task was spawned.
     let settings = reloaded.borrow_and_update().get(&name).cloned().unwrap_or(settings);
     let mut machine = Notifier::new(&name, &deps.datacenter, &settings, deps.env.random.u64());
     let mut changed = deps.store.watch(&[
@@ -74,7 +74,7 @@ pub(super) async fn run(deps: Arc<Deps>, name: String, settings: NotifierSetting
         if !ops.is_empty() {
             if let Err(error) = deps.server().write_documents(ops).await {
                 tracing::warn!(notifier = %name, %error, "could not update the notification queue; retrying");
-                sleep(RETRY_AFTER).await;
+                sleep(STATE_ACCESS_RETRY_DELAY).await;
             }
             deadline = Some(now);
         }
@@ -95,8 +95,8 @@ pub(super) async fn run(deps: Arc<Deps>, name: String, settings: NotifierSetting
     }
 }
 
-/// Precedes each attempt. A former leader could otherwise report a failure after the new leader has reported the
-/// recovery.
+/// Confirms before each delivery attempt that this server is still the leader. Otherwise, a former leader could send an
+/// alert about a failure after the new leader has already reported the recovery from that failure.
 async fn confirm_leadership(deps: &Deps, leadership: &Leadership) -> Result<(), DeliveryError> {
     if deps.consensus.barrier(ReadMode::Quorum).await.is_err() || deps.consensus.leadership() != *leadership {
         return Err(DeliveryError::temporary("this server could not confirm that it is still the leader"));
@@ -133,7 +133,7 @@ fn finish_delivery(
     machine: &mut Notifier,
     task: Result<Result<(), DeliveryError>, JoinError>,
 ) {
-    let result = task.unwrap_or_else(|_| Err(DeliveryError::temporary(TASK_FAILED)));
+    let result = task.unwrap_or_else(|_| Err(DeliveryError::temporary(TASK_FAILED_MESSAGE)));
     if let Err(error) = &result
         && error.retry != Retry::Never
         && error.message != machine.progress().last_error
@@ -148,7 +148,7 @@ fn finish_delivery(
 }
 
 fn finish_repeat(deps: &Deps, name: &str, machine: &mut Notifier, task: Result<RepeatResult, JoinError>) {
-    let result = task.unwrap_or_else(|_| Err(DeliveryError::temporary(TASK_FAILED)));
+    let result = task.unwrap_or_else(|_| Err(DeliveryError::temporary(TASK_FAILED_MESSAGE)));
     deps.notifiers.activity().attempts.entry(name.to_owned()).or_default().failed += u64::from(result.is_err());
     let previous_error = machine.progress().last_error;
     machine.finish_repeat(deps.env.now(), result);

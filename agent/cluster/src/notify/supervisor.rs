@@ -23,7 +23,7 @@ use crate::wan::fleet::Fleet;
 use crate::{Server, ServerError};
 
 /// The delay after a failed read or write of the replicated state.
-pub(super) const RETRY_AFTER: Duration = Duration::from_secs(1);
+pub(super) const STATE_ACCESS_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// How often the leader checks for `notify` records of servers that are no longer Raft members.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
@@ -85,7 +85,7 @@ pub async fn run(deps: Deps) {
         let work = async {
             while let Err(error) = term.reconcile(&deps, &declared).await {
                 tracing::debug!(%error, "could not update the replicated list of notifiers; retrying");
-                sleep(RETRY_AFTER).await;
+                sleep(STATE_ACCESS_RETRY_DELAY).await;
             }
             let has_state =
                 !declared.is_empty() || deps.store.read(|state| state.documents_change_index(Collection::Alert) > 0);
@@ -97,7 +97,7 @@ pub async fn run(deps: Deps) {
         };
         tokio::select! {
             biased;
-            _ = deps.consensus.leadership_changed(&leadership) => {}
+            _ = deps.consensus.wait_for_leadership_change(&leadership) => {}
             _ = reloaded.changed() => {}
             () = work => {}
         }
@@ -161,7 +161,7 @@ async fn wait_for_level(deps: &Deps) {
         if deps.notifiers.activity().blocked.replace(reason.clone()).as_ref() != Some(&reason) {
             tracing::warn!("{reason}");
         }
-        // After the timeout, the loop refreshes the list of outdated agents.
+        // Ignore a timeout. The timeout only makes the loop refresh the list of outdated agents.
         let _ = tokio::time::timeout(CLEANUP_INTERVAL, deps.levels.wait_for_level(ALERTS)).await;
     }
     deps.notifiers.activity().blocked = None;

@@ -19,7 +19,8 @@ use serde::Deserialize;
 use super::{DECODE_ERROR, Deps, get_from_source};
 use crate::leader::propose::propose;
 
-/// The ID prefix of the documents that mark a plugin as replicated. Only those plugins are ever removed.
+/// The ID prefix of the documents that mark a plugin as replicated. Replication removes only plugins with such a
+/// marker.
 const REPLICATED_PLUGIN_MARKER_PREFIX: &str = "replicated-plugin/";
 
 /// An element of `/v1/plugins`.
@@ -44,7 +45,7 @@ struct RemoteVersion {
 }
 
 enum PluginReplicationError {
-    /// The plugin was rejected. A retry cannot succeed before the source changes.
+    /// The plugin was rejected. A retry cannot succeed until the source changes.
     Rejected(String),
     Failed(String),
 }
@@ -53,8 +54,8 @@ enum PluginReplicationError {
 pub(super) async fn replicate_plugins(deps: &Deps, rule: &Rule, listing: &[u8]) -> Result<(), String> {
     let mut plugins: Vec<RemotePlugin> = serde_json::from_slice(listing).map_err(|_| DECODE_ERROR)?;
     plugins.retain(|plugin| check_name(&plugin.name).is_ok() && rule.replicates_version_key_of(&plugin.name));
-    // Iterate in reverse, so that a precompiled release is copied before its component. An agent without a compiler
-    // needs the release as soon as the component is selected.
+    // Iterate in reverse, so that a plugin's precompiled release is copied before its WebAssembly component. An agent
+    // without the plugin compiler needs the release as soon as the component becomes the selected version.
     for plugin in plugins.iter().rev() {
         let component = plugins.iter().find(|other| release::store_name(&other.name) == plugin.name);
         let component = component.and_then(|component| Some(Digest::parse(&component.digest).ok()?.hex()));
@@ -116,8 +117,8 @@ async fn replicate_plugin_version(
     }
     let document =
         Box::new(Document::new(Collection::Applied, &format!("{REPLICATED_PLUGIN_MARKER_PREFIX}{name}"), "{}".into()));
-    // Servers that run lictor 0.6 cannot store the marker. Without it, the plugin is not removed when the source
-    // removes it.
+    // Ignore a rejected write, because servers that run lictor 0.6 cannot store the marker. A plugin without a marker
+    // is not removed here when the source removes it.
     if let Err(error @ PluginReplicationError::Failed(_)) =
         write(deps, Command::Documents(vec![DocumentOp::Put { document, cas: None }])).await
     {

@@ -1,7 +1,8 @@
 //! The current addresses of servers, by node ID.
 //!
-//! The Raft membership is outdated if addresses changed while servers were down. Raft looks up an address for every
-//! message, so the map is cached until the gossip roster changes.
+//! This map takes its addresses from gossip, because the Raft membership has outdated addresses if the servers moved
+//! while they were down. Raft looks up an address for every message, so the map is cached until the gossip roster
+//! changes.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -35,7 +36,7 @@ struct CachedAddresses {
 impl CachedAddresses {
     fn of(roster: &Roster, datacenter: &str) -> CachedAddresses {
         let servers = roster::servers_in_datacenter(roster, datacenter).into_iter().map(|candidate| candidate.server);
-        // A server that is not alive in gossip may have changed its address.
+        // Include only servers that are alive in gossip, because any other server may have changed its address.
         let heard = servers.filter(|server| server.presence == Presence::Alive);
         CachedAddresses {
             version: roster.version,

@@ -49,7 +49,8 @@ impl RpcResponse {
     /// The payload of a plain success response.
     ///
     /// # Errors
-    /// [`CallError::Refused`], or [`CallError::Lost`] for any other response type.
+    /// [`CallError::Refused`] if the server rejected the request. [`CallError::Lost`] if the response has an unexpected
+    /// type.
     pub fn success_payload(&self) -> Result<Bytes, CallError> {
         match self.head_and_payload()? {
             (ReplyHead::Done, payload) => Ok(payload),
@@ -250,7 +251,7 @@ async fn drive_connection(shared: Arc<Shared>, stream: Box<dyn Stream>) {
     shared.is_closed.store(true, Ordering::Release);
     let why = ended.err().map_or_else(|| "the RPC connection was closed".to_owned(), |error| error.to_string());
     for (sender, error) in shared.link.with_state(|state| state.drain_pending_calls_with_errors(&why)) {
-        // The caller may have dropped the receiver.
+        // Ignore a failed send, because the caller may have dropped the receiver.
         let _ = sender.send(Err(error));
     }
 }
@@ -301,7 +302,7 @@ impl FrameHandler for ClientSide {
 impl ClientSide {
     fn complete_call(&self, id: u64, answer: Result<RpcResponse, CallError>) {
         if let Some(PendingCall::Answer(sender, _)) = self.shared.link.with_state(|state| state.remove_pending(id)) {
-            // The caller may have dropped the receiver.
+            // Ignore a failed send, because the caller may have dropped the receiver.
             let _ = sender.send(answer);
         }
     }
@@ -323,7 +324,7 @@ impl ClientSide {
             Ok(if partial.is_complete() { state.remove_pending(id) } else { None })
         })?;
         if let Some(PendingCall::Rest(sender, partial)) = whole {
-            // The caller may have dropped the receiver.
+            // Ignore a failed send, because the caller may have dropped the receiver.
             let _ = sender.send(Ok(RpcResponse { message: partial.into_bytes().into(), pieces: None }));
         }
         Ok(())
@@ -340,7 +341,7 @@ impl ClientSide {
         });
         if let Some(sender) = waiting {
             let pieces = Some(ChunkStream { receiver, asked: None });
-            // A caller that dropped the receiver has already canceled the request.
+            // Ignore a failed send: if the caller has dropped the receiver, it has already canceled the request.
             let _ = sender.send(Ok(RpcResponse { message: Bytes::copy_from_slice(body), pieces }));
         }
     }
@@ -380,7 +381,7 @@ mod tests {
             tokio::spawn(async move { calling.call(&RequestHead::Raft(Rpc::Append), vec![7; bytes].into()).await })
         };
         let leaves = ask(1_000);
-        // Once the first bytes arrive, the first request is being written.
+        // Read a few bytes, so that the write of the first request has certainly started.
         there.read_exact(&mut [0; 9]).await.unwrap();
         let (short, long) = (ask(10), ask(100_000));
         while calling.shared.link.with_state(|state| state.side.waiting.len()) < 3 {

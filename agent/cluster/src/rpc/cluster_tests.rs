@@ -110,7 +110,7 @@ fn kv_put_command(key: &str) -> Command {
 async fn leader_seen_by(consensus: &Consensus) -> String {
     let mut seen = consensus.leadership();
     while seen.leader.is_none() {
-        seen = consensus.leadership_changed(&seen).await;
+        seen = consensus.wait_for_leadership_change(&seen).await;
     }
     seen.leader.unwrap().node
 }

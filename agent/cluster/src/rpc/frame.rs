@@ -14,13 +14,14 @@ use serde::{Deserialize, Serialize};
 
 use super::wire::PROTOCOL_VERSION;
 
-/// The maximum size of a head, in bytes. It must fit HTTP headers, which are limited to 16 KiB.
+/// The maximum size of a head, in bytes. A head must have space for a request's HTTP headers, which are limited to 16
+/// KiB.
 pub const HEAD_BYTES_MAX: usize = 64 << 10;
 
 /// The maximum size of a payload that is held in memory, in bytes.
 pub const PAYLOAD_BYTES_MAX: usize = MESSAGE_BYTES_MAX;
 
-/// The type and parameters of a request. Variants are only appended.
+/// The type and parameters of a request. Add new variants only at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RequestHead<'a> {
     /// The first request of every connection.
@@ -41,7 +42,7 @@ pub enum RequestHead<'a> {
     DnsAs(&'a str, DnsHead),
     /// A request for an agent's own catalog records, with a token.
     CatalogAs(&'a str, CatalogRequestHead),
-    /// A request for the node tokens of the node that the caller's certificate names.
+    /// A request for node tokens. The caller's certificate identifies the node.
     NodeTokens,
 }
 
@@ -96,7 +97,7 @@ impl ProxyAddress<'_> {
     }
 }
 
-/// An anti-entropy request for an agent's own records. Variants are only appended.
+/// An anti-entropy request for an agent's own records. Add new variants only at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CatalogRequestHead {
     /// Writes the registration or deregistration in the payload. The response is a `Result<Reply, WriteError>`.
@@ -109,26 +110,27 @@ pub enum CatalogRequestHead {
         /// The last known index; zero requests an immediate response.
         past: u64,
     },
-    /// Sends a node's status to the leader, for the site's report. The response arrives when the node should send its
-    /// status again.
+    /// Sends a node's status to the leader, which uses it in the site's report. The leader delays the response until
+    /// the node should send its status again.
     Status {
         /// The node.
         node: String,
-        /// Whether a server has forwarded the request, so that it must not be forwarded again.
+        /// Whether a server has already forwarded the request. A request must not be forwarded twice.
         is_forwarded: bool,
     },
-    /// Sends the selected values of a node's checks to the leader, for the site's hub.
+    /// Sends the leader the selected values of a node's checks. The values are destined for the site's hub.
     Values {
         /// The node.
         node: String,
-        /// Whether a server has forwarded the request, so that it must not be forwarded again.
+        /// Whether a server has already forwarded the request. A request must not be forwarded twice.
         is_forwarded: bool,
     },
-    /// Sends the leader a node's reply to a diagnostic query, if any. The response is the next query for the node.
+    /// Sends the leader a node's reply to the previous diagnostic query, if the node has one. The leader's response
+    /// contains the next query for the node.
     Diagnostics {
         /// The node.
         node: String,
-        /// Whether a server has forwarded the request, so that it must not be forwarded again.
+        /// Whether a server has already forwarded the request. A request must not be forwarded twice.
         is_forwarded: bool,
     },
 }
@@ -138,16 +140,17 @@ pub enum CatalogRequestHead {
 pub struct DnsHead {
     /// Whether the question arrived over TCP, which allows a longer answer.
     pub tcp: bool,
-    /// The client agent's policy, as encoded by `agent_dns::policy`.
+    /// The client agent's DNS answer policy, as encoded by `agent_dns::policy`.
     pub policy: Arc<[u8]>,
     /// The names that the client agent resolved after a [`DnsReply::Resolve`]. Used only for this answer.
     pub resolved: Option<RecursorResponses>,
 }
 
-/// The responses of a client agent's recursors for external names in an answer.
+/// The responses that a client agent received from its recursors when it resolved the external names in a DNS answer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecursorResponses {
-    /// The seed that reproduces the order of instances.
+    /// The random seed of the partial answer. The server uses the seed to put the service instances in the same order
+    /// again.
     pub seed: u64,
     /// Each name with the recursor's response packet. The packet is empty if no recursor responded.
     pub replies: Vec<(String, Vec<u8>)>,
@@ -170,7 +173,7 @@ pub enum DnsReply {
     },
 }
 
-/// The type and parameters of a response. Variants are only appended.
+/// The type and parameters of a response. Add new variants only at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReplyHead<'a> {
     /// Success; the payload is the response.

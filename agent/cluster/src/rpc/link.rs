@@ -1,8 +1,8 @@
 //! The send queue and I/O task of one RPC connection, on either side.
 //!
-//! Senders add frames to [`SendQueue`] and wake the task, which yields once so that all ready frames leave in one
-//! write. The task also handles ordering, keep-alives and backpressure. [`FrameHandler`], implemented in `calls.rs` and
-//! `serving.rs`, interprets the frames.
+//! Senders add frames to [`SendQueue`] and wake the task. The task yields once, so that all ready frames are sent in
+//! one write. The task also handles ordering, keep-alives and backpressure. [`FrameHandler`], implemented in `calls.rs`
+//! and `serving.rs`, interprets the frames.
 
 use std::collections::VecDeque;
 use std::future::{Future, poll_fn};
@@ -30,7 +30,7 @@ pub(super) const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 const SEND_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The send queue size in bytes above which this side stops reading the peer's requests.
-const READ_PAUSE_QUEUE_BYTES: usize = 1 << 20;
+const READ_PAUSE_THRESHOLD_BYTES: usize = 1 << 20;
 
 /// The maximum size of a payload that is copied into the send buffer. Larger payloads are written from their own
 /// buffers.
@@ -46,7 +46,7 @@ const RETAINED_BUFFER_BYTES: usize = 64 << 10;
 const READ_BUFFER_INITIAL_BYTES: usize = 8 << 10;
 
 /// The maximum growth of the read buffer in one step, in bytes. It is enough for one frame and the data that follows.
-const READ_BYTES_MAX: usize = 128 << 10;
+const READ_BUFFER_GROWTH_BYTES_MAX: usize = 128 << 10;
 
 /// The send queue.
 pub(super) struct SendQueue {
@@ -151,8 +151,8 @@ impl SendQueue {
         self.is_last = true;
     }
 
-    /// The number of batches taken from the queue for writing. Data is certainly unsent if this number has not changed
-    /// since it was queued.
+    /// The number of batches taken from the queue for writing. If this number has not changed since a message was
+    /// queued, that message is certainly unsent.
     pub fn batch_count(&self) -> u64 {
         self.taken
     }
@@ -235,7 +235,8 @@ pub(super) trait FrameHandler: Send {
     /// The maximum frame body size that is currently accepted, in bytes.
     fn body_max(&self) -> usize;
 
-    /// Whether this side stops reading while its send queue is full. At most one side of a connection may stop reading.
+    /// Whether this side stops reading while its send queue is full. The two sides of a connection must not both return
+    /// true.
     fn pauses(&self) -> bool;
 
     /// Handles a received frame.
@@ -275,7 +276,8 @@ impl<T: Send> Link<T> {
         state.out.writer = None;
     }
 
-    /// Waits for data to write. Returns whether another task woke the writer, or `None` when the queue has ended.
+    /// Waits for data to write. Returns whether another task woke the writer. Returns `None` once the queue is empty
+    /// and the connection is closing.
     async fn wait_for_output(&self) -> Option<bool> {
         poll_fn(|context| {
             let mut state = self.lock();
@@ -292,7 +294,7 @@ impl<T: Send> Link<T> {
         .await
     }
 
-    /// Writes queued data until the queue ends.
+    /// Writes queued data until the queue is empty and the connection is closing.
     async fn write(&self, mut stream: impl AsyncWrite + Unpin) -> Result<(), FrameError> {
         let broken = |error: std::io::Error| FrameError::Broken(error.to_string());
         let mut batch = Batch::default();
@@ -307,14 +309,14 @@ impl<T: Send> Link<T> {
                 let mut frame = Buf::chain(&header[..size], head).chain(piece);
                 stream.write_all_buf(&mut frame).await.map_err(broken)?;
             }
-            // TLS may buffer some of the data.
+            // Flush, because TLS may have buffered some of the data.
             stream.flush().await.map_err(broken)?;
             let reader = self.finish_batch();
             if let Some(reader) = reader {
                 reader.wake();
             }
         }
-        // The peer may already have disconnected.
+        // Ignore the error, because the peer may already have disconnected.
         let _ = stream.shutdown().await;
         Ok(())
     }
@@ -324,19 +326,19 @@ impl<T: Send> Link<T> {
         let mut state = self.lock();
         let out = &mut state.out;
         out.leaving_bytes = 0;
-        if out.bytes() <= READ_PAUSE_QUEUE_BYTES { out.reader.take() } else { None }
+        if out.bytes() <= READ_PAUSE_THRESHOLD_BYTES { out.reader.take() } else { None }
     }
 
     /// Waits while the send queue is full.
     async fn wait_for_capacity(&self) -> Result<(), FrameError> {
-        if self.lock().out.bytes() <= READ_PAUSE_QUEUE_BYTES {
+        if self.lock().out.bytes() <= READ_PAUSE_THRESHOLD_BYTES {
             return Ok(());
         }
         self.lock().out.is_paused = true;
         let mut taken = self.lock().out.taken;
         let mut room = pin!(poll_fn(|context| {
             let mut state = self.lock();
-            if state.out.bytes() <= READ_PAUSE_QUEUE_BYTES {
+            if state.out.bytes() <= READ_PAUSE_THRESHOLD_BYTES {
                 return Poll::Ready(());
             }
             state.out.reader = Some(context.waker().clone());
@@ -368,7 +370,11 @@ impl<T: Send> Link<T> {
                 buffer = BytesMut::new();
             }
             let is_full = buffer.len() == buffer.capacity();
-            let room = if is_full { (2 * buffer.len()).clamp(READ_BUFFER_INITIAL_BYTES, READ_BYTES_MAX) } else { 1 };
+            let room = if is_full {
+                (2 * buffer.len()).clamp(READ_BUFFER_INITIAL_BYTES, READ_BUFFER_GROWTH_BYTES_MAX)
+            } else {
+                1
+            };
             buffer.reserve(room);
             match stream.read_buf(&mut buffer).await {
                 Ok(0) => return Ok(()),
@@ -432,7 +438,8 @@ impl<T: Send> Link<T> {
         let mut watch = pin!(self.keep_alive());
         poll_fn(|context| {
             let read = read.as_mut().poll(context);
-            // Always poll the writer after the reader, which may have queued responses or the reason for a rejection.
+            // Always poll the writer after the reader, because the reader may have queued responses or a message that
+            // explains a rejection.
             let written = write.as_mut().poll(context);
             match (read, written) {
                 (Poll::Ready(ended), _) | (_, Poll::Ready(ended)) => Poll::Ready(ended),

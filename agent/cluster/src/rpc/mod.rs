@@ -6,10 +6,10 @@
 //!                                        wire.rs: frames   frame.rs: message heads
 //! ```
 //!
-//! Requests have IDs, so thousands of blocking queries share a connection. Each peer has 3 or 4 connections, so a
-//! heartbeat never waits behind a snapshot or a burst of queries. A peer with another protocol version, datacenter or
-//! cluster is rejected at its first request. `address_book.rs` locates Raft members, and `tunnel.rs` proxies mesh
-//! connections.
+//! Requests have IDs, so thousands of blocking queries can share a connection. Each class of traffic has separate
+//! connections (up to 4 per peer in total), so a heartbeat never waits behind a snapshot or a burst of queries. A peer
+//! with another protocol version, datacenter or cluster is rejected at its first request. `address_book.rs` locates
+//! Raft members, and `tunnel.rs` proxies mesh connections.
 
 mod address_book;
 mod calls;

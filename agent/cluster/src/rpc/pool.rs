@@ -1,7 +1,8 @@
 //! The pool of outgoing RPC connections, opened on demand.
 //!
-//! It keeps one connection per peer and lane, adds a second under load, and backs off after a failure. An error states
-//! whether the request may have been received. The pool has no queue of its own.
+//! The pool keeps one connection per peer and lane (traffic class), and adds a second connection for client requests
+//! under load. It backs off after a failure. An error states whether the request may have been received. The pool has
+//! no queue of its own.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -26,7 +27,8 @@ use super::frame::{Hello, PAYLOAD_BYTES_MAX, ReplyHead, RequestHead};
 /// The timeout for connecting and completing the handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The timeout of a certificate request. It allows time for the server to record the use of the invitation.
+/// The timeout of a certificate request. It is long enough for the server to record that the agent's invitation was
+/// used.
 const ENROLL_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The delay after a failed connection. The maximum is short, because a restarted server must be reached before the
@@ -64,7 +66,7 @@ pub enum CallError {
     /// There is no connection, and nothing was sent.
     #[error("could not reach the server: {0}")]
     NotSent(String),
-    /// The peer did not process the request, for this reason.
+    /// The peer did not process the request. The string gives the reason.
     #[error("the server refused the request: {0}")]
     Refused(String),
     /// The peer may have processed the request.
@@ -104,7 +106,7 @@ struct Peer {
     is_told: AtomicBool,
 }
 
-/// A request uses the second request connection only if the first connection's in-flight count exceeds the second's by
+/// The pool uses the second request connection only when the first connection's in-flight count exceeds the second's by
 /// more than this number. A light load therefore needs only one connection.
 const SECOND_CONNECTION_THRESHOLD: usize = 16;
 
@@ -327,7 +329,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_second_request_connection_is_used_only_under_load() {
+    fn the_pool_uses_a_second_connection_for_requests_only_under_load() {
         let peer = Peer::default();
         let is_second = |choice: &(&ConnectionSlot, Option<InFlightGuard<'_>>)| std::ptr::eq(choice.0, &peer.lines[3]);
         let few: Vec<_> = (0..=SECOND_CONNECTION_THRESHOLD).map(|_| peer.choose_connection(Lane::Requests)).collect();

@@ -1,7 +1,7 @@
 //! The RPC listener: reads requests on port 8300 and passes them to [`RpcHandlers`].
 //!
-//! It validates each connection's first request, and limits connections, streams, message sizes and total buffered
-//! bytes.
+//! The listener validates each connection's first request. It also limits connections, streams, message sizes and total
+//! buffered bytes.
 
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -41,7 +41,8 @@ const CONNECTIONS_MAX: usize = 8_192;
 /// The memory budget for all requests that are being received or processed, in KiB.
 const REQUEST_MEMORY_BUDGET_KIB: usize = 256 << 10;
 
-/// How long requests may continue after shutdown begins. Blocking queries are then retried on another server.
+/// How long requests may continue after shutdown begins. After this time, callers retry their blocking queries on
+/// another server.
 pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How long writes may continue after shutdown begins. Writes get more time than other requests, because the caller
@@ -70,9 +71,9 @@ pub trait RpcHandlers: Send + Sync + 'static {
     /// Handles a forwarded HTTP request like a local request. The future is dropped if the caller disconnects.
     fn http(&self, head: HttpHead<'_>, body: Bytes) -> BoxFuture<'static, Response>;
 
-    /// Handles an HTTP request from another datacenter, which has restricted access, or from the named peer, which sees
-    /// only exported services.
-    fn http_from_remote(
+    /// Handles an HTTP request from another datacenter, or from the cluster peer named `_peer`. Requests from another
+    /// datacenter have restricted access, and a peer sees only exported services.
+    fn handle_http_from_remote(
         &self,
         _peer: Option<Arc<str>>,
         head: HttpHead<'_>,
@@ -98,13 +99,14 @@ pub trait RpcHandlers: Send + Sync + 'static {
         Box::pin(std::future::ready(Err("this server does not issue certificates".to_owned())))
     }
 
-    /// Returns a client agent's node tokens once they have changed. `node` is the node whose tokens the caller may have.
+    /// Waits until a client agent's node tokens change, and returns them. `node` is the node whose tokens the caller is
+    /// authorized to receive.
     fn node_tokens(&self, _node: Option<&str>, _request: Bytes) -> BoxFuture<'static, Result<Vec<u8>, String>> {
         Box::pin(std::future::ready(Err("this server does not issue node tokens".to_owned())))
     }
 
     /// Forwards a DNS question about another datacenter to that datacenter. Returns `None` for all other questions.
-    fn dns_remote(
+    fn forward_dns_if_remote(
         &self,
         _token: &str,
         _head: &DnsHead,
@@ -113,11 +115,12 @@ pub trait RpcHandlers: Send + Sync + 'static {
         None
     }
 
-    /// Answers a DNS question from another datacenter immediately, with the `wan` tagged addresses if requested.
+    /// Answers a DNS question from another datacenter immediately. The answer uses the addresses tagged `wan` if the
+    /// caller requests them.
     ///
     /// # Errors
     /// The reason for the rejection.
-    fn dns_from_remote(
+    fn handle_dns_from_remote(
         &self,
         _head: DnsHead,
         _packet: Bytes,
@@ -135,7 +138,7 @@ pub trait RpcHandlers: Send + Sync + 'static {
     }
 
     /// Opens a connection to a mesh proxy, for another datacenter or for the named peer.
-    fn proxy_from_remote(
+    fn open_proxy_connection_for_remote(
         &self,
         _peer: Option<Arc<str>>,
         _to: ProxyAddress<'_>,
@@ -143,8 +146,9 @@ pub trait RpcHandlers: Send + Sync + 'static {
         Box::pin(std::future::ready(Err("the service mesh is not enabled on this server".to_owned())))
     }
 
-    /// Serves a hub's request for a connection to a port of this site, until the connection ends.
-    fn forward_from_hub(
+    /// Serves a request from a fleet hub to connect to a port at this site. The future resolves when the forwarded
+    /// connection ends.
+    fn serve_hub_port_forward(
         &self,
         _hub: &str,
         _request: ForwardRequest,
@@ -159,7 +163,7 @@ pub trait RpcHandlers: Send + Sync + 'static {
     }
 
     /// Records the information that a peer has sent about itself.
-    fn peer_updated(&self, _name: String, _about: PeerInfo) -> BoxFuture<'static, Result<(), String>> {
+    fn record_peer_info(&self, _name: String, _about: PeerInfo) -> BoxFuture<'static, Result<(), String>> {
         Box::pin(std::future::ready(Ok(())))
     }
 
@@ -203,7 +207,8 @@ pub(super) struct Caller {
     pub(super) peer: Option<SocketAddr>,
     /// Whether the caller has completed the handshake.
     is_known: AtomicBool,
-    /// Whether the caller has requested a certificate, which takes longer than a handshake.
+    /// Whether the caller has requested a certificate. Such a caller gets more time, because issuing a certificate
+    /// takes longer than a handshake.
     is_enrolling: AtomicBool,
     /// The verified names in the caller's certificate.
     proof: VerifiedNames,
@@ -219,7 +224,7 @@ impl Caller {
 
 /// A response to a request.
 pub(super) enum Reply {
-    /// The request was not processed, for this reason.
+    /// The request was not processed. The string gives the reason.
     Refused(String),
     /// A head and its payload.
     Whole(ReplyHead<'static>, Bytes),
@@ -371,7 +376,7 @@ async fn serve_connection(
     let (mut is_stopping, mut writes) =
         (closing.clone(), link.with_state(|state| state.side.watch_in_flight_write_count()));
     let drained = async {
-        // An error means that the server has stopped, which also ends this connection.
+        // Ignore the error: it means that the server has stopped, so this connection must end too.
         let _ = is_stopping.wait_for(|closing| *closing).await;
         tokio::time::sleep(DRAIN_TIMEOUT).await;
         let _ = writes.wait_for(|count| *count == 0).await;
@@ -379,7 +384,8 @@ async fn serve_connection(
     let mut drained = std::pin::pin!(drained);
     let mut is_drained = false;
     let mut rejected = Box::pin(async {
-        // A caller that is rejected from the start gets the reason in the response to its handshake.
+        // If the caller's certificate is already unacceptable before the handshake, delay closing the connection. The
+        // delay lets the caller receive the reason in the handshake response.
         if tls.check_peer(caller.proof.chain()).is_err() && !caller.has_completed_handshake() {
             tokio::time::sleep(DRAIN_TIMEOUT).await;
         }
@@ -400,7 +406,7 @@ async fn serve_connection(
             }
             rejection = &mut rejected => return handler.record_rejection(peer, &rejection.to_string()),
             () = &mut is_anonymous => return handler.record_rejection(peer, "the remote agent did not identify itself after connecting"),
-            // An error means that the server has stopped, which also ends this connection.
+            // `wait_for` fails only if the server has stopped, which also ends this connection.
             Ok(_) = closing.wait_for(|closing| *closing), if !is_closing => is_closing = true,
             () = &mut drained, if !is_drained => {
                 is_drained = true;
@@ -464,8 +470,8 @@ impl RequestHandler {
         let asks = match &head {
             RequestHead::Hello(_) | RequestHead::Enroll => None,
             RequestHead::Raft(_) => Some(RpcOperation::Raft),
-            // These requests all count as queries here. For a catalog write, the catalog handler later checks whether
-            // the caller may write the node's records.
+            // This authorization check treats all of these requests as queries. For a catalog write, the catalog
+            // handler later checks whether the caller may write the node's records.
             RequestHead::Http(_)
             | RequestHead::Dns(_)
             | RequestHead::DnsAs(..)
@@ -482,7 +488,7 @@ impl RequestHandler {
             RequestHead::Hello(hello) => match self.check_handshake(&hello, &caller.proof) {
                 Ok(who) => {
                     if let Some(who) = who {
-                        // A connection has only one handshake.
+                        // `set` cannot fail, because a connection has only one handshake.
                         let _ = caller.who.set(who);
                     }
                     caller.is_known.store(true, Ordering::Release);
@@ -509,7 +515,7 @@ impl RequestHandler {
     }
 
     fn dispatch_dns_question(&self, token: &str, head: &DnsHead, payload: &Bytes) -> PendingResponse {
-        if let Some(asking) = self.serve.dns_remote(token, head, payload) {
+        if let Some(asking) = self.serve.forward_dns_if_remote(token, head, payload) {
             return PendingResponse::Dns(asking);
         }
         PendingResponse::Ready(Some(match self.serve.dns(token, head, payload) {

@@ -32,7 +32,7 @@ pub(super) const CHUNKS_IN_FLIGHT_MAX: usize = 16;
 /// The maximum size of a chunk, in bytes.
 const CHUNK_BYTES_MAX: usize = 16 << 10;
 
-/// The timeout for receiving a request, and for a connection to identify itself.
+/// The timeout for receiving a request, and for the caller to identify itself on a new connection.
 pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The minimum interval between checks for requests that arrive too slowly.
@@ -171,7 +171,7 @@ impl FrameHandler for ServerConnection {
                 self.partial.insert(id, (partial, Instant::now(), permit));
             }
             FrameKind::More => {
-                // Frames of a canceled or timed-out request may still arrive.
+                // Ignore an unknown ID, because frames may still arrive after a request was canceled or timed out.
                 let Some((partial, ..)) = self.partial.get_mut(&id) else { return Ok(()) };
                 partial.add(body)?;
                 if partial.is_complete() {
@@ -239,8 +239,8 @@ impl ServerConnection {
         }
     }
 
-    /// Responds to a request immediately, or spawns a task for it. A large request stays in its buffer, `whole`, and is
-    /// not copied.
+    /// Responds to a request immediately, or spawns a task for it. For a large request, `whole` is the buffer that
+    /// holds `message`, so the payload need not be copied.
     async fn handle_request(
         &self,
         id: u64,
@@ -335,7 +335,7 @@ impl ServerConnection {
         }
     }
 
-    /// Grants the credit for another chunk.
+    /// Grants flow control credit, so that request `id` may send one more response chunk.
     fn grant_chunk_credit(&self, id: u64) -> Result<(), FrameError> {
         self.link.with_state(|state| {
             let credit = state.side.running.get(&id).and_then(|running| running.credit.as_ref());

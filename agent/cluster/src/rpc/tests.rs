@@ -32,8 +32,8 @@ struct EchoHandlers {
     dropped: Mutex<Option<oneshot::Sender<()>>>,
     /// The source of a streamed response's chunks.
     pieces: Mutex<Option<mpsc::Receiver<Bytes>>>,
-    /// The channels for stalling the handler's thread. The thread reports the stall on the sender, and then blocks on
-    /// the receiver.
+    /// The channels that stall the handler's thread. The thread signals through the `Sender` that it is stalling, and
+    /// then blocks on the `Receiver`.
     stall: Mutex<Option<(oneshot::Sender<()>, std::sync::mpsc::Receiver<()>)>>,
 }
 
@@ -315,7 +315,7 @@ impl RawConnection {
 
     async fn send(&mut self, kind: FrameKind, id: u64, body: &[u8]) {
         let frame = [encode_header(kind, id, body.len()).as_slice(), body].concat();
-        // The peer may have closed the connection, which the next read detects.
+        // Ignore a write error. If the peer has closed the connection, the next read detects that.
         let _ = self.stream.write_all(&frame).await;
     }
 
@@ -352,7 +352,7 @@ const MISSING_HANDSHAKE_MESSAGE: &str =
     "the calling agent sent an RPC request before identifying itself in the RPC handshake";
 
 #[tokio::test]
-async fn frames_of_a_request_canceled_in_transit_are_ignored() {
+async fn the_server_ignores_the_remaining_frames_of_a_canceled_request() {
     let (address, counts) = start_echo_server(EchoHandlers::default()).await;
     let mut raw = RawConnection::open_with_handshake(address).await;
     raw.send(FrameKind::Begin, 2, &[0, 1, 0, 1, 1]).await;

@@ -16,8 +16,8 @@ pub struct RpcTransport {
 }
 
 impl RpcTransport {
-    /// Creates a transport over `pool`. It uses the addresses in `book`, and falls back to those in the Raft
-    /// membership.
+    /// Creates a transport over `pool`. The transport looks up server addresses in `book`, and falls back to the
+    /// addresses in the Raft membership.
     pub fn new(pool: Pool, book: Arc<AddressBook>) -> Self {
         RpcTransport { pool, book }
     }

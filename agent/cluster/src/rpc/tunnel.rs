@@ -35,21 +35,21 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(12);
 /// The size of the copy buffer in each direction.
 const BUFFER_BYTES: usize = 16 << 10;
 
-/// The destination of a tunnel. Variants are only appended.
+/// The destination of a tunnel. New variants must be appended at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TunnelTarget {
     /// The datacenter with this name.
     Datacenter(String),
     /// The peer cluster with this name.
     Peer(String),
-    /// A port at a site. Only the token of the [`ProxyAddress`] is used, and the tunnel's data starts with a reply: see
-    /// [`crate::wan::fleet::forward::read_reply`].
-    Forward(ForwardOrder),
+    /// A port at a fleet site. For this target, only the token in the request's [`ProxyAddress`] is used. The tunnel's
+    /// data starts with a reply; read it with [`crate::wan::fleet::forward::read_reply`].
+    Forward(PortForwardRequest),
 }
 
 /// An HTTP client's request for a connection to a port at a site.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ForwardOrder {
+pub struct PortForwardRequest {
     /// The name of the site.
     pub site: String,
     /// The port at the site.
@@ -93,7 +93,7 @@ impl Pool {
     /// Opens a tunnel through a server to a proxy outside this datacenter.
     ///
     /// # Errors
-    /// [`CallError`].
+    /// Returns a [`CallError`] if the server is unreachable, rejects the request or sends no valid response.
     pub async fn tunnel(
         &self,
         to: SocketAddr,
@@ -130,7 +130,7 @@ pub(super) async fn serve_if_tunnel(
 ) -> Option<(Box<dyn Stream>, ConnectionSlot)> {
     let mut first = [0; PREAMBLE.len()];
     let stopped = async {
-        // An error means that the server has stopped, which also ends this connection.
+        // Ignore the error: it means that the server has stopped, so this connection must end too.
         let _ = closing.wait_for(|closing| *closing).await;
         sleep(DRAIN_TIMEOUT).await;
     };
@@ -171,7 +171,8 @@ async fn serve_tunnel(
     let answer: TunnelResponse = opened.as_ref().map(drop).map_err(Clone::clone);
     write_message(&mut *stream, &answer).await?;
     if let Ok(mut far) = opened {
-        // From here on this is service traffic, which rpc_max_conns_per_client does not limit.
+        // Release the connection slot, because an open tunnel carries service traffic, which `rpc_max_conns_per_client`
+        // does not limit.
         drop(slot);
         tokio::select! {
             biased;

@@ -21,7 +21,7 @@ pub const HEADER_BYTES: usize = 13;
 /// The size of the length prefix of a multi-frame message, in bytes.
 pub(crate) const LENGTH_PREFIX_BYTES: usize = 4;
 
-/// The type of a frame. Values are only appended.
+/// The type of a frame. New values must be appended at the end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FrameKind {
     /// A complete request or response.
@@ -144,8 +144,8 @@ impl PartialMessage {
             return Err(FrameError::Damaged("received a malformed RPC message (its length is missing)".to_owned()));
         };
         match usize::try_from(u32::from_be_bytes(*size)).unwrap_or(usize::MAX) {
-            // Reject a message that fits in one frame. With this minimum size, the memory budget also limits the number
-            // of partial messages.
+            // Reject a multi-frame message that would fit in one frame. This rule gives every partial message a minimum
+            // size, so the memory budget also limits the number of partial messages.
             ..=BODY_BYTES_MAX => Err(FrameError::Damaged(
                 "received a malformed RPC message (invalid length for a multipart message)".to_owned(),
             )),
@@ -157,7 +157,7 @@ impl PartialMessage {
     /// Starts a message from the body of a [`FrameKind::Begin`] frame.
     ///
     /// # Errors
-    /// As [`PartialMessage::parse_declared_length`] and [`PartialMessage::add`].
+    /// Returns the errors of [`PartialMessage::parse_declared_length`] and [`PartialMessage::add`].
     pub fn begin(body: &[u8], max: usize) -> Result<PartialMessage, FrameError> {
         let mut partial = PartialMessage { size: PartialMessage::parse_declared_length(body, max)?, bytes: Vec::new() };
         partial.add(&body[LENGTH_PREFIX_BYTES..])?;

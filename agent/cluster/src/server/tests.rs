@@ -69,7 +69,7 @@ impl TestServer {
 }
 
 #[tokio::test]
-async fn a_failed_check_and_set_returns_a_conflict_error() {
+async fn a_document_update_returns_a_conflict_error_if_its_cas_index_does_not_match() {
     let test = TestServer::start().await;
     let create = || vec![Entry::new(Kind::ServiceDefaults, "web").put(Some(0))];
     assert_eq!(test.server().update_documents(create()).await, Ok(()));

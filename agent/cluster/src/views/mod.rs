@@ -1,11 +1,12 @@
-//! Materialized views: local copies of remote data that subscriptions keep current.
+//! Materialized views: local copies of remote data, kept current by subscriptions.
 //!
-//! A client agent subscribes at its servers, and a server at other datacenters. Each view has one task, which polls its
-//! [`Upstream`]. A poll is a forwarded HTTP request, so it is authorized, routed and limited like any other, and a 0.6
-//! server rejects it with 404. The rules are in [`agent_core::subscription`].
+//! A client agent subscribes to data on its servers, and a server subscribes to data in other datacenters. Each view
+//! has one task, which polls the view's [`Upstream`]. A poll is a forwarded HTTP request, so it is authorized, routed
+//! and limited like any other request. A version 0.6 server rejects a poll with 404. The subscription rules are in
+//! [`agent_core::subscription`].
 //!
-//! Views are limited in number and size. An unused view stops polling but keeps its contents. Those contents are served
-//! during an outage, and make the next subscription cheap.
+//! Views are limited in number and size. An unused view stops polling but keeps its contents. The agent serves those
+//! contents during an outage, and they also make it cheap to subscribe again.
 
 mod poller;
 #[cfg(test)]
@@ -56,14 +57,14 @@ pub enum ViewSource {
 /// Identifies a view.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ViewKey {
-    /// The remote datacenter that a server subscribes at; empty on a client agent.
+    /// On a server, the remote datacenter that holds the data. Empty on a client agent.
     pub datacenter: String,
     /// The data.
     pub source: ViewSource,
     /// The secret of the ACL token.
     pub token: String,
-    /// The token's permissions on the subscribing server, and the index of those permissions. The permissions are part
-    /// of the view's key because a hub cannot detect changes to a site's token.
+    /// A digest of the token's permissions on the subscribing server, and the index of those permissions. They are part
+    /// of the view's key because a fleet hub cannot detect changes to a site's token.
     pub local_permissions: Option<(Digest, Index)>,
 }
 
@@ -95,7 +96,8 @@ impl ViewContents {
         self.instances()?.cursor.permissions
     }
 
-    /// Whether the data is the same as it was at `index`, although its own index may be higher.
+    /// Whether the data has not changed since `index`. This can be true even if the view's own index is higher than
+    /// `index`.
     fn is_unchanged_since(&self, index: Index) -> bool {
         self.instances().is_some_and(|view| (view.changed_index..=view.index).contains(&index))
     }
@@ -174,16 +176,16 @@ impl ViewTable {
         self.bytes = self.slots.values().map(ViewSlot::bytes).sum();
     }
 
-    /// Evicts the least recently used view that `selects` accepts, skipping views with waiting requests. Returns
-    /// whether a view was evicted. Empty views are evicted first, so that lookups of nonexistent names do not displace
-    /// the views needed during an outage.
+    /// Evicts the least recently used view for which `selects` returns true. Returns whether a view was evicted. A view
+    /// with waiting requests is skipped. Empty views are evicted first, so that lookups of nonexistent names do not
+    /// displace views that are needed during an outage.
     fn evict_one(&mut self, selects: impl Fn(&ViewKey, &ViewSlot) -> bool) -> bool {
         let unused = self.slots.iter().filter(|(key, slot)| !slot.has_users() && selects(key, slot));
         let oldest = unused.min_by_key(|(_, slot)| (slot.has_data(), slot.used)).map(|(key, _)| Arc::clone(key));
         oldest.map(|key| self.remove(&key)).is_some()
     }
 
-    fn has_subscription_capacity(&mut self, datacenter: &str) -> bool {
+    fn try_make_subscription_capacity(&mut self, datacenter: &str) -> bool {
         let competes = |key: &ViewKey, slot: &ViewSlot| key.datacenter == datacenter && slot.is_polling();
         datacenter.is_empty()
             || self.slots.iter().filter(|(key, slot)| competes(key, slot)).count() < REMOTE_SUBSCRIPTIONS_MAX
@@ -240,7 +242,7 @@ impl Views {
         let (key, link) = known.map_or_else(|| (Arc::new(key), None), |(key, link)| (key, Some(link)));
         let start = |changed: &Arc<Notify>| Poller::spawn(self, &key, changed, upstream);
         if matches!(link, None | Some(SubscriptionState::Idle))
-            && (table.is_closed || !table.has_subscription_capacity(&key.datacenter))
+            && (table.is_closed || !table.try_make_subscription_capacity(&key.datacenter))
         {
             return None;
         }
@@ -273,10 +275,11 @@ impl Views {
         Some(ViewSnapshot { contents: slot.contents.clone().filter(is_valid)?, outdated })
     }
 
-    /// Evicts the views of a token that is no longer valid. `datacenter` is as in [`ViewKey`].
+    /// Evicts the views of a token that is no longer valid. `datacenter` has the same meaning as the field in
+    /// [`ViewKey`].
     pub fn evict_token(&self, datacenter: &str, token: &str) {
         let is_affected = |key: &ViewKey| key.token == token && key.datacenter == datacenter;
-        // Keep a rejected view, because it holds the backoff for the next subscription attempt.
+        // Keep a view whose poll was rejected, because the view holds the backoff for the next subscription attempt.
         self.table().retain(|key, slot| !is_affected(key) || slot.status.link == SubscriptionState::Rejected);
     }
 
@@ -360,7 +363,8 @@ impl Subscription {
                 is_due: is_due || is_rebuilt,
                 is_impatient: grace_ends.is_some_and(|ends| now >= ends) || index > 0 && is_due,
             };
-            // As on a server, a query that is already blocked does not return just because the index has advanced.
+            // A query that is already blocked keeps waiting if the index has advanced but the data is unchanged.
+            // Servers behave the same way.
             let contents = reading.as_ref().map(|reading| &reading.contents);
             let position =
                 contents.map(|data| if is_blocked && data.is_unchanged_since(index) { index } else { data.index });
@@ -368,7 +372,7 @@ impl Subscription {
             match status.decide(position, query) {
                 Decision::Serve => return reading,
                 Decision::Forward => return None,
-                // A waiting query must not keep an old version in memory.
+                // Drop the snapshot, so that a waiting query does not keep an old version of the view in memory.
                 Decision::Wait => drop(reading),
             }
             let wakes = [Some(deadline), grace_ends].into_iter().flatten().filter(|at| *at > now).min();

@@ -32,13 +32,13 @@ const POLL_WAIT: Duration = Duration::from_secs(5 * 60);
 const UNCHANGED_POLL_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// The backoff after the second consecutive failed poll. The backoff doubles with each further failure.
-const BACKOFF: Duration = Duration::from_millis(100);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 
-/// One view may use 50% of the size limit for all views. This is the divisor for that share.
+/// The total size limit divided by this value gives the limit for one view: 50% of the total.
 const VIEW_SIZE_LIMIT_DIVISOR: usize = 2;
 
-/// One encoded update may use 12.5% of the size limit for all views. This is the divisor for that share. The share is
-/// small because decoded records are several times larger.
+/// The total size limit divided by this value gives the limit for one encoded update: 12.5% of the total. The share is
+/// small because records grow several times larger when they are decoded.
 const UPDATE_SIZE_LIMIT_DIVISOR: usize = 8;
 
 pub(super) struct Poller {
@@ -94,7 +94,7 @@ impl Poller {
     /// Polls until a poll is rejected. Returns how long to wait before the next subscription.
     async fn poll_until_rejected(&self) -> Duration {
         let (timing, mut failures) = (self.upstream.timing(), 0_u32);
-        let backoff = Backoff::new(BACKOFF, timing.backoff_max);
+        let backoff = Backoff::new(INITIAL_BACKOFF, timing.backoff_max);
         while let Some((link, old)) = self.update_slot(|slot, _| (slot.status.link, slot.contents.clone())) {
             let (started, old_index) = (Instant::now(), old.as_ref().map(|old| old.index));
             let result = self.poll(old, link == SubscriptionState::Live).await;
@@ -216,7 +216,8 @@ impl Poller {
         }
     }
 
-    /// Sends one request. Returns only current responses with status 200 or 404.
+    /// Sends one request. Fails if the response status is neither 200 nor 404, or if the response has an `Age` header
+    /// (which means that it is stale).
     async fn fetch(
         &self,
         target: &str,

@@ -28,7 +28,7 @@ fn views_with_capacity(count_max: usize) -> (Arc<Views>, impl Fn(&str) -> Option
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_unused_views_are_evicted_for_new_ones() {
+async fn a_view_is_evicted_from_a_full_cache_only_if_it_has_no_subscriber() {
     let (views, subscribe) = views_with_capacity(2);
     let (first, second) = (subscribe("a").unwrap(), subscribe("b").unwrap());
     assert!(subscribe("c").is_none() && subscribe("a").is_some());
@@ -60,7 +60,7 @@ async fn an_unused_view_stops_polling_and_then_expires() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nonexistent_names_do_not_evict_views_that_have_data() {
+async fn queries_for_nonexistent_names_do_not_evict_populated_views() {
     let (_views, subscribe) = views_with_capacity(4);
     let fill = |name: &str, body: &'static str| {
         let response = agent_http::message::Response::text(hyper::StatusCode::OK, body);

@@ -12,9 +12,9 @@ use crate::wan::{RemoteError, Wan};
 /// The origin of a view's updates.
 #[derive(Clone)]
 pub enum Upstream {
-    /// The servers of a client agent.
+    /// The servers of the local datacenter. Used on a client agent.
     Servers(Arc<Servers>),
-    /// The datacenter that the view's key names.
+    /// The remote datacenter that is named in the view's key.
     Wan(Arc<Wan>),
 }
 
@@ -22,7 +22,7 @@ pub enum Upstream {
 pub(super) struct Timing {
     /// How long a request waits for the subscription to connect before the request is forwarded.
     pub connect_grace: Duration,
-    /// The time limit for a poll, in addition to the time for which it blocks.
+    /// The extra time that a poll may take beyond its blocking time before it times out.
     pub timeout: Duration,
     /// The minimum time between two polls. Changes within that time are merged into one update.
     pub interval: Duration,

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_core::ca::enrollment::{DatacenterApplicant, admit_datacenter, trust_inviting_datacenter};
+use agent_core::ca::enrollment::{DatacenterApplicant, admit_datacenter, trust_inviting_datacenter_op};
 use agent_core::digest::Digest;
 use agent_core::wan::pool::Status;
 use agent_uplink::Uplink;
@@ -16,10 +16,11 @@ use super::exchange::{Handshake, WanInvitation};
 use super::links::Links;
 use super::trust::{VerifiedServer, identify_server_by_ca_digest};
 
-/// The delay before the inviter's CA is written again.
+/// The delay before retrying a write of the inviting datacenter's CA.
 pub(super) const CA_WRITE_RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// Authenticates an inbound server. `trusted` is the server's identity according to the CAs that are already trusted.
+/// Authenticates a remote server that has connected to this server. `trusted` is the result of verifying the remote
+/// server against the CAs that are already trusted.
 pub(super) async fn admit(
     links: &Links,
     uplink: &Uplink,
@@ -91,7 +92,7 @@ pub(super) async fn store_inviter_ca(links: Arc<Links>, uplink: Uplink, datacent
     let Some(ca) = uplink.chain.iter().find(|certificate| Digest::of(certificate) == ca) else { return };
     let (server, ca) = (local_server(&links), STANDARD.encode(ca));
     while let Some(op) =
-        server.read(|state| trust_inviting_datacenter(state, &datacenter, &ca)).filter(|_| !uplink.has_ended())
+        server.read(|state| trust_inviting_datacenter_op(state, &datacenter, &ca)).filter(|_| !uplink.has_ended())
     {
         match server.update_documents(vec![op]).await {
             Ok(()) => {

@@ -25,20 +25,20 @@ use super::handshake::{self, ConnectError, DIAL_TIMEOUT, InboundPeer, OutboundPe
 use super::links::{Direction, Links};
 use super::serving::serve;
 use super::site_connections::SiteConnections;
-use super::succession::until_distrusted;
+use super::succession::wait_until_certificate_rejected;
 use super::tcp_port::{self, TcpPort};
 use super::{Deps, Wan};
 use crate::gossip::{JoinError, roster};
 
-/// How often the pool state is compared with one neighbor, to make up for lost messages.
+/// How often this server compares its pool state with a neighbor's, to make up for lost messages.
 const SYNC_INTERVAL: Duration = Duration::from_secs(60);
 
 /// How often the dialing side sends a heartbeat packet. The heartbeat detects a restart of the remote server, and opens
 /// a new NAT mapping after an address change.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The maximum number of connections to federated datacenters and cluster peers. The site registry limits the
-/// connections of sites.
+/// The maximum number of connections to federated datacenters and cluster peers. Connections from fleet sites are
+/// limited by the site registry instead.
 const LINKS_MAX: usize = 2_048;
 
 /// The maximum number of incoming connections that are not authenticated yet. `HANDSHAKES_PER_ADDRESS_MAX` is the limit
@@ -141,7 +141,7 @@ pub(super) async fn run(
             Some(join) = joins.recv() => connector.join(join),
             // `changed` cannot fail, because `links` owns the sender.
             _ = changed.changed() => {}
-            // The other servers of this datacenter are found through LAN gossip.
+            // Wake up when the LAN members change, because LAN gossip is how this server finds the other local servers.
             _ = connector.links.deps.gossip.roster_changed(roster_version) => {}
             () = &mut tcp_port.changed, if !is_hub => {}
             () = certificates.next() => connector.reload_certificate().await,
@@ -225,7 +225,7 @@ impl Connector {
             let was_tried = joining.addresses.remove(&address);
             match &result {
                 Ok(_) if was_tried => {
-                    // The caller may have disconnected.
+                    // Ignore a send error, because the caller may have disconnected.
                     let _ = joining.reply.send(Ok(()));
                     continue;
                 }
@@ -282,7 +282,7 @@ impl Connector {
                 .spawn_boxed(Arc::clone(&self.links).poll_legacy_neighbor(Arc::clone(&server.name), uplink.clone()));
         }
         if *server.datacenter == self.links.identity.datacenter {
-            self.tasks.spawn_boxed(Arc::clone(&self.links.fleet).follow_sibling(uplink.clone()));
+            self.tasks.spawn_boxed(Arc::clone(&self.links.fleet).track_sibling_site_connections(uplink.clone()));
         }
         let (links, name, datacenter) = (Arc::clone(&self.links), Arc::clone(&server.name), server.datacenter.clone());
         self.tasks.spawn_boxed(async move {
@@ -291,14 +291,14 @@ impl Connector {
                 tokio::select! {
                     biased;
                     cause = serve(Arc::clone(&links), uplink.clone(), None) => cause,
-                    cause = Box::pin(until_distrusted(&links, &uplink, &datacenter)) => {
+                    cause = Box::pin(wait_until_certificate_rejected(&links, &uplink, &datacenter)) => {
                         uplink.close(&cause);
                         cause
                     }
                 }
             };
             let cause = match direction {
-                // Only the dialing side can be behind NAT.
+                // Only the dialing side keeps the NAT mapping open, because only that side can be behind NAT.
                 Direction::Outbound => tokio::select! {
                     biased;
                     cause = serving => cause,
@@ -347,7 +347,7 @@ impl Connector {
                     reply,
                 });
             }
-            // The caller may have disconnected.
+            // Ignore a send error, because the caller may have disconnected.
             Err(reason) => _ = reply.send(Err(JoinError { reasons: vec![reason] })),
         }
     }

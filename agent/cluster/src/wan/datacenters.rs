@@ -34,7 +34,8 @@ impl Wan {
             |text: &String| Invitation::parse(text).is_ok_and(|found| !found.is_site && found.datacenter == datacenter);
         let is_configured =
             || self.settings.sources.iter().any(|name| name == datacenter) || self.settings.join.iter().any(is_inviter);
-        // The DNS server starts before the replicated state is attached.
+        // The DNS server starts before the replicated state is attached. Until the state is attached, assume that the
+        // datacenter exists.
         self.store.get().is_none()
             || self.is_in_pool(datacenter)
             || self.is_in_fleet(datacenter)
@@ -75,7 +76,8 @@ impl Wan {
         listed
     }
 
-    /// Marks a server as left, and with `prune` removes the server from all lists. Returns whether the server is known.
+    /// Marks a server as left. If `prune` is set, also removes the server from all lists. Returns whether the server is
+    /// known.
     pub fn force_leave(&self, name: &str, prune: bool) -> bool {
         match (self.links_if_running(), name.rsplit_once('.')) {
             (Some(links), Some((_, datacenter))) if links.has_members_in(datacenter) => links.force_leave(name, prune),

@@ -32,7 +32,7 @@ pub struct Envelope<'a> {
     pub asks: WanRequest<'a>,
 }
 
-/// A WAN request. Variants are only appended.
+/// A WAN request. New variants must be appended at the end.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum WanRequest<'a> {
     /// The first request of a connection, which identifies the dialing server.
@@ -72,17 +72,18 @@ impl WanRequest<'_> {
 /// A request from another server of this datacenter. New variants must be appended at the end.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum SiblingRequest {
-    /// Streams this server's connections: first all current connections, then each change.
+    /// Streams the receiver's site connections: first all current connections, then each change.
     Subscribe,
-    /// Relays the rest of this stream to the named site or hub, over a new stream of its connection.
+    /// Asks the receiver to open a new stream to the named site or hub, and to relay the rest of this stream over it.
     Relay(String),
-    /// Asks whether this server's connection to a site still works. A connection that does not work is closed.
+    /// Asks whether the receiver's connection to a site still works. If it does not, the receiver closes that
+    /// connection.
     Challenge(Challenge),
-    /// Streams the reports of sites: first all reports that this server has, then each new report.
+    /// Streams site reports: first all reports that the receiver has, then each new report.
     Reports,
-    /// Requests a new report from a site that is connected to this server, and returns the report.
+    /// Asks the receiver to fetch and return a new report from a site that is connected to the receiver.
     RefreshReport(String),
-    /// Streams the values of sites: first all values that this server has, then each new batch.
+    /// Streams site values: first all values that the receiver has, then each new batch.
     Values,
     /// Requests a chunk of a release file.
     ReleaseChunk(ChunkRequest, ChunkScope),
@@ -155,8 +156,8 @@ pub(super) fn encode_message_head<T: Serialize>(head: &T, payload_bytes: usize) 
     Ok(message)
 }
 
-/// Writes a message and its data. Small data is combined with the message into one write, because each write takes its
-/// own packet, and each packet may be lost.
+/// Writes a message and the data that follows it. Small data is sent in the same write as the message, because a second
+/// write would need a second packet, which could also be lost.
 async fn write_message_with_data(
     stream: &mut (impl AsyncWrite + Unpin + ?Sized),
     mut message: Vec<u8>,
@@ -187,7 +188,7 @@ pub async fn read_up_to(stream: &mut (impl AsyncRead + Unpin + ?Sized), bytes_ma
 /// Reads `length` bytes.
 pub(super) async fn read_exactly(stream: &mut (impl AsyncRead + Unpin + ?Sized), length: usize) -> io::Result<Bytes> {
     let mut message = Vec::new();
-    // The buffer grows only with the bytes received.
+    // Let the buffer grow as bytes arrive, instead of allocating `length` bytes in advance.
     stream.take(length as u64).read_to_end(&mut message).await?;
     if message.len() < length {
         return Err(io::ErrorKind::UnexpectedEof.into());

@@ -71,7 +71,8 @@ impl Wan {
         let failed = |why: String| ApiError::internal(why);
         let (mut sent, mut token) = (query.clone(), token);
         if self.fleet_route_to(RemoteTarget::Datacenter(datacenter)).is_some() {
-            // The query's token and ID must not cross a site connection. The ID alone is enough to execute the query.
+            // Send only the service definition, because the query's token and ID must not cross a site connection. The
+            // ID is a secret too: any client that knows the ID can execute the query.
             sent = Query { service: sent.service, ..Query::default() };
             token = if query.token.is_empty() || is_delegated(token) { token } else { &query.token };
         }
@@ -119,7 +120,8 @@ impl Wan {
             if self.settings.wan_addresses {
                 (one.node, one.service) = (one.node.at_wan_address(), one.service.at_wan_address());
             }
-            // A peer's node names do not resolve here, but names derived from addresses do.
+            // Use the instance's address, because a peer's node names do not resolve in this datacenter. Names derived
+            // from addresses do resolve.
             let address = one.address().to_owned();
             Arc::make_mut(&mut one.service).address = address;
         }

@@ -24,7 +24,7 @@ use super::exchange::{
 };
 use super::links::{InvalidPoolState, Links};
 use super::peers::PeeringIdentity;
-use super::site_connections::ServeSite;
+use super::site_connections::ServeSiteFuture;
 use super::trust::{VerifiedServer, identify_server_by_ca_digest, identify_server_by_certificate};
 use crate::gossip::resolve;
 use crate::rpc::frame::{FrameError, ReplyHead};
@@ -111,9 +111,9 @@ where
     let (resolved, reasons) = resolve(&*links.env.network, &[address.to_owned()], PORT).await;
     let mut failure = E::from(reasons.into_iter().next().unwrap_or_default());
     for address in resolved {
-        let mut result = attempt(dialer, address, links.transports.preferred(address), &handshake).await;
+        let mut result = attempt_connection(dialer, address, links.transports.preferred(address), &handshake).await;
         if let Err(Stalled(transport)) = result {
-            result = attempt(dialer, address, transport.other(), &handshake).await;
+            result = attempt_connection(dialer, address, transport.other(), &handshake).await;
         }
         match result {
             Ok(Ok((remote, uplink))) => {
@@ -127,8 +127,9 @@ where
     Err(failure)
 }
 
-/// Dials one address and performs `handshake`. The outer error means that the other transport may work.
-async fn attempt<T, E, F>(
+/// Dials one address and performs `handshake`. The outer `Err` means that the transport stalled, so the other transport
+/// may work.
+async fn attempt_connection<T, E, F>(
     dialer: &Dialer,
     address: SocketAddr,
     prefer: Transport,
@@ -167,7 +168,7 @@ pub(super) async fn initiate(
         return Err(ConnectError::Hub);
     }
     let trusted = identify_server_by_certificate(&uplink.chain, tls, links);
-    let invitation = invitation.filter(|invitation| !names_replaced_ca(links, invitation));
+    let invitation = invitation.filter(|invitation| !is_invitation_ca_replaced(links, invitation));
     let new_ca = invitation.filter(|_| trusted.is_err()).map(|invitation| invitation.authority);
     let verified = match invitation {
         Some(invitation) => verify_inviter(links, uplink, invitation, trusted.is_ok())?,
@@ -202,8 +203,9 @@ pub(super) async fn initiate(
     Ok(OutboundPeer { server, new_ca })
 }
 
-/// Whether the inviter has replaced the CA in a used invitation, which must then no longer authenticate a server.
-fn names_replaced_ca(links: &Links, invitation: &Invitation) -> bool {
+/// Whether the inviting datacenter has replaced the CA that `invitation` names. An invitation with a replaced CA must
+/// not authenticate a server.
+fn is_invitation_ca_replaced(links: &Links, invitation: &Invitation) -> bool {
     let stored = links.deps.store.read(|state| state.datacenter_ca(&invitation.datacenter.to_ascii_lowercase()));
     stored.is_some_and(|record| record.content.known.replaced.contains(&invitation.authority))
 }
@@ -241,7 +243,7 @@ pub(super) enum InboundPeer {
     /// A server of a cluster peer: the name and the identity of the peering.
     Peer(String, PeeringIdentity),
     /// A site, with the future that serves its connection.
-    Site(ServeSite),
+    Site(ServeSiteFuture),
 }
 
 /// Performs the handshake on an inbound connection.
@@ -252,7 +254,7 @@ pub(super) async fn accept(links: &Arc<Links>, uplink: &Uplink, tls: &WanTls) ->
     if uplink.is_site_to_hub() {
         return Ok(InboundPeer::Site(Arc::clone(&links.fleet).accept(links, uplink, tls).await?));
     }
-    // Boxed, so that a site's handshake does not reserve memory for the future of `respond`.
+    // Box the future of `respond`, so that a site's handshake does not reserve memory for that future.
     timeout(HANDSHAKE_TIMEOUT, Box::pin(respond(links, uplink, tls))).await.map_err(|_| handshake_timeout_error())?
 }
 
@@ -280,7 +282,8 @@ async fn respond(links: &Arc<Links>, uplink: &Uplink, tls: &WanTls) -> Result<In
         Err(error) => write(&mut stream, &refusal_head(error.to_string()), &[]).await,
     };
     written.map_err(|error| error.to_string())?;
-    // Closing the connection would discard a response that has not been delivered.
+    // Wait for the remote server to end the stream, because closing the connection would discard a response that has
+    // not been delivered.
     let _ = stream.shutdown().await;
     let _ = stream.read(&mut [0]).await;
     decision.map(|_| InboundPeer::Server(Box::new(handshake.server), handshake.cluster))
@@ -324,8 +327,8 @@ fn check_identity(links: &Links, verified: &VerifiedServer, server: &Server) -> 
     let is_namesake = |(known, status): &(Server, Status)| {
         known.name == server.name && known.id != server.id && *status == Status::Alive
     };
-    // A name conflicts only if its current holder is reachable. Otherwise the joining server is that member's
-    // replacement.
+    // Two servers conflict only if the existing member with that name is reachable. Otherwise the joining server
+    // replaces that member.
     if server.name == me.name || (links.members().iter().any(is_namesake) && links.path(&server.name).is_some()) {
         return Err(
             format!("another server named {} is already in the WAN pool: rename one of them", server.name).into()

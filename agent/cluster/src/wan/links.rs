@@ -96,7 +96,7 @@ pub(super) struct Links {
     open: Mutex<BTreeMap<ServerName, Vec<Link>>>,
     /// The last dial error, by address.
     pub failures: ArcSwap<BTreeMap<String, String>>,
-    /// Counts changes of the connections, the members and the exclusions.
+    /// A counter that is incremented when the connections, the members or the exclusions change.
     pub changed: watch::Sender<u64>,
     /// Limits the gossip messages in flight: each message holds a permit.
     messages: Arc<Semaphore>,
@@ -264,7 +264,7 @@ impl Links {
             registry_index,
         };
         self.lock_open_links().entry(Arc::clone(&server.name)).or_default().push(link);
-        // The datacenter may have been excluded since the handshake.
+        // Check the exclusions again, because the datacenter may have been excluded since the handshake.
         self.close_excluded();
         self.announce_connections_to_pool();
     }
@@ -281,7 +281,8 @@ impl Links {
             if let Some(exclusion) = self.exclusion(&link.datacenter) {
                 link.uplink.close(&format!("datacenter {} {exclusion}", link.datacenter));
             } else if link.registry_index != self.site_record_modify_index(&link.datacenter) {
-                // The datacenter may have been removed since the last call, and its name reused by another datacenter.
+                // The datacenter's registry record has changed. Close the connection, because the datacenter may have
+                // been removed since the last call, and another datacenter may have reused its name.
                 link.uplink.close(
                     "the WAN connection was closed because the datacenter was removed from the federation (it may \
                      have rejoined since)",
@@ -315,7 +316,7 @@ impl Links {
     fn announce_connections_to_pool(self: &Arc<Self>) {
         let rtt_us = |links: &Vec<Link>| links.last().map_or(0, |link| link.uplink.rtt_us());
         // Read the connections under the pool's lock, so that an older list cannot overtake a newer list.
-        self.step_with(|| {
+        self.step_pool_with_lazy_input(|| {
             Input::Links(self.lock_open_links().iter().map(|(name, links)| (name.clone(), rtt_us(links))).collect())
         });
         self.notify();

@@ -22,11 +22,12 @@
 //!
 //! A request lists its whole route of at most four hops, so it cannot loop. Each gossip message has its own stream, so
 //! packet loss delays a probe but does not fail it. On a lossy connection, a read is sent again after one round trip. A
-//! write that may have been applied is never retried. The dialing side sends a packet every second while a connection
-//! is in use, because a NAT whose address has changed blocks inbound packets until it has seen an outbound packet.
+//! write that may have been applied is never retried. While a connection is in use, the dialing side sends a packet
+//! every second. The reason is that after an address change, a NAT blocks inbound packets until it has seen an outbound
+//! packet.
 //!
-//! The rules are in [`agent_core::wan`]. The port stays closed, and almost no memory is used, until federation or
-//! peering is configured.
+//! The federation rules are in [`agent_core::wan`]. The WAN port stays closed, and this module uses almost no memory,
+//! until federation or peering is configured.
 
 mod admission;
 mod cache;
@@ -90,7 +91,7 @@ const PEER_CACHE_BYTES_MAX: usize = 1 << 20;
 /// The limit on pending `join -wan` requests.
 const PENDING_JOINS_MAX: usize = 16;
 
-/// The error of a server without a WAN port.
+/// The error message that a server returns when its WAN port is disabled.
 pub const PORT_DISABLED_ERROR: &str = "ports.serf_wan is disabled on this server";
 
 /// The default WAN port.
@@ -105,7 +106,7 @@ pub struct WanSettings {
     pub advertise: SocketAddr,
     /// `retry_join_wan`: addresses or invitations.
     pub join: Vec<String>,
-    /// The other datacenters that the configuration names: the primary, and the sources of `replicate` blocks.
+    /// The other datacenters that are named in the configuration: the primary, and the sources of `replicate` blocks.
     pub sources: Vec<String>,
     /// The longest delay after an unanswered connection attempt.
     pub retry_interval: Duration,
@@ -113,7 +114,7 @@ pub struct WanSettings {
     pub is_open: bool,
     /// The data directory, if there is one.
     pub data_dir: Option<PathBuf>,
-    /// Whether DNS returns the remote addresses that are tagged `wan`.
+    /// Whether DNS answers use the address tagged `wan` for nodes and services in other datacenters.
     pub wan_addresses: bool,
     /// Whether this server connects to cluster peers (`peering.enabled`).
     pub peering_enabled: bool,
@@ -155,14 +156,14 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// The name in this datacenter's server certificates.
+    /// Returns the DNS name that this datacenter's server certificates contain.
     pub fn server_name(&self) -> String {
         format!("server.{}.{}", self.datacenter, self.domain.trim_matches('.')).to_lowercase()
     }
 }
 
-/// The CAs of other datacenters by name, as DER in base64.
-pub type DatacenterCas = Arc<dyn Fn() -> BTreeMap<String, String> + Send + Sync>;
+/// A function that returns the CA certificates of other datacenters as base64-encoded DER, keyed by datacenter name.
+pub type DatacenterCaProvider = Arc<dyn Fn() -> BTreeMap<String, String> + Send + Sync>;
 
 /// The WAN connections of one server.
 pub struct Wan {
@@ -171,7 +172,7 @@ pub struct Wan {
     identity: Identity,
     /// The WAN pool and its connections. Set when the port is open.
     links: OnceLock<Weak<Links>>,
-    /// The site connections. Set before the server accepts requests.
+    /// The connections between a hub and its sites. Set before the server accepts requests.
     fleet: OnceLock<Arc<dyn SiteConnections>>,
     is_wanted: watch::Sender<bool>,
     /// The port, once it is open.
@@ -196,7 +197,7 @@ pub struct Deps {
     /// The TLS certificates for connections between agents.
     pub tls: Arc<AgentTls>,
     /// The CAs of admitted datacenters.
-    pub sites: DatacenterCas,
+    pub sites: DatacenterCaProvider,
     /// The replicated state, which lists the cluster peers.
     pub store: Arc<Store>,
     /// The LAN pool, which lists the other servers of this datacenter.
@@ -216,8 +217,9 @@ pub struct Deps {
 impl Wan {
     /// Returns the links, or `None` unless the WAN port is open.
     ///
-    /// The connector owns the links, to avoid a reference cycle: the links refer to the handlers, and the handlers
-    /// refer to this `Wan`. A cycle would keep the agent's other tasks from ending.
+    /// `Wan` holds only a weak reference, and the connector owns the links. A strong reference would form a cycle,
+    /// because the links refer to the handlers, and the handlers refer to this `Wan`. A cycle would keep the agent's
+    /// other tasks from ending.
     fn links_if_running(&self) -> Option<Arc<Links>> {
         self.links.get()?.upgrade()
     }
@@ -271,7 +273,7 @@ impl Wan {
         Wan::new(env, WanSettings::default(), identity)
     }
 
-    /// The name in this datacenter's server certificates.
+    /// Returns the DNS name that this datacenter's server certificates contain.
     pub fn server_name(&self) -> String {
         self.identity.server_name()
     }
@@ -358,10 +360,10 @@ impl Wan {
             .map_or_else(|| vec![(self.advertised_member_record(), Status::Alive)], |links| links.members())
     }
 
-    /// Returns the node IDs of a datacenter's known servers, including failed servers. For a site or a hub, returns its
-    /// cluster ID.
+    /// Returns the node IDs of a datacenter's known servers, including failed servers. If the datacenter is a site or a
+    /// hub, returns the cluster ID of that datacenter.
     pub(crate) fn server_ids(&self, datacenter: &str) -> BTreeSet<Arc<str>> {
-        let cluster = self.fleet.get().and_then(|fleet| fleet.cluster_of(datacenter));
+        let cluster = self.fleet.get().and_then(|fleet| fleet.cluster_id_of(datacenter));
         let servers = self.members().into_iter().map(|(server, _)| server);
         servers.filter(|server| *server.datacenter == *datacenter).map(|server| server.id).chain(cluster).collect()
     }
@@ -384,7 +386,7 @@ impl Wan {
             .unwrap_or_default()
     }
 
-    /// Announces that this server leaves gracefully.
+    /// Announces to the WAN pool that this server is leaving gracefully.
     pub async fn leave(&self) {
         if let Some(links) = self.links_if_running() {
             links.leave().await;

@@ -4,9 +4,9 @@
 //! A peer is not a member of the WAN pool and learns nothing about the pool. A request from a peer has only that peer's
 //! permissions, and a peer's CA authenticates only that peer's servers.
 //!
-//! A server that is restored on an empty disk cannot reset the connections of its previous life, and an unresponsive
-//! connection may also just be in a short outage. Such a connection therefore stays open until it times out, while
-//! requests use a newer connection.
+//! A server that was restored on an empty disk cannot reset its former connections, so those connections become
+//! unresponsive. However, a connection may also be unresponsive because of a short outage. An unresponsive connection
+//! therefore stays open until it times out, while requests use a newer connection.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use agent_compat::go::{encode_query, escape_path};
 use agent_core::backoff::Backoff;
-use agent_core::peering::{Disconnect, PeerHandshake, PeerInfo, StoredPeering, Token};
+use agent_core::peering::{DisconnectReason, PeerHandshake, PeerInfo, StoredPeering, Token};
 use agent_core::state::State;
 use agent_core::state::tables::Collection;
 use agent_core::watch::Topic;
@@ -64,8 +64,8 @@ pub(super) fn peer_request_target(request: &Request) -> String {
     format!("{}{}{query}", escape_path(&request.path), if query.is_empty() { "" } else { "?" })
 }
 
-/// Identifies both ends of a peering. The name is not enough, because another peering token may reassign the name to
-/// another cluster, or to a cluster that was rebuilt at the same addresses.
+/// Identifies both ends of a peering. The peer's name is not enough, because another peering token may reassign the
+/// name to another cluster, or to a cluster that was rebuilt at the same addresses.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct PeeringIdentity {
     /// The ID of the peering in this cluster.
@@ -105,18 +105,18 @@ struct PeerConnection {
     peering: PeeringIdentity,
     server: ServerName,
     uplink: Uplink,
-    /// The bytes that this connection had received when the latest newer connection to the peer opened.
+    /// How many bytes this connection had received when the most recent connection to the same peer opened.
     received_before_newer: Option<u64>,
 }
 
 impl PeerConnection {
-    /// Makes the other side show that it still has this connection.
-    fn request_sign_of_life(&mut self) {
+    /// Records the count of received bytes and sends a keep-alive, to test whether the peer still has this connection.
+    fn send_liveness_probe(&mut self) {
         self.received_before_newer = Some(self.uplink.traffic_counters().bytes_received);
         self.uplink.send_keep_alive();
     }
 
-    /// Whether nothing has arrived since [`PeerConnection::request_sign_of_life`].
+    /// Whether nothing has arrived since [`PeerConnection::send_liveness_probe`].
     fn may_be_dead(&self) -> bool {
         self.received_before_newer == Some(self.uplink.traffic_counters().bytes_received)
     }
@@ -128,7 +128,7 @@ pub struct PeerStatus {
     /// The number of open connections.
     pub open: usize,
     /// The last failure; `None` before the first attempt.
-    pub failure: Option<Disconnect>,
+    pub failure: Option<DisconnectReason>,
 }
 
 /// All peer connections.
@@ -136,7 +136,7 @@ pub struct PeerStatus {
 pub(super) struct Peers {
     open: Mutex<BTreeMap<String, Vec<PeerConnection>>>,
     /// The reason for each peer's disconnection.
-    failures: Mutex<BTreeMap<String, Disconnect>>,
+    failures: Mutex<BTreeMap<String, DisconnectReason>>,
     /// Signals that a connection opened or closed.
     changed: watch::Sender<()>,
     /// The dialer and the current certificates.
@@ -176,7 +176,7 @@ impl Peers {
                     Some(current) if current.id == open.peering.id => {
                         open.uplink.close("the peering was established again with a new peering token");
                     }
-                    _ => open.uplink.close(Disconnect::Deleted.to_wire()),
+                    _ => open.uplink.close(DisconnectReason::Deleted.to_wire()),
                 }
             }
         }
@@ -185,7 +185,7 @@ impl Peers {
     }
 
     /// Records why a peer is disconnected, and logs the reason when it changes.
-    fn record_failure(&self, name: &str, why: Disconnect) {
+    fn record_failure(&self, name: &str, why: DisconnectReason) {
         let mut failures = self.failures.lock();
         if failures.get(name) != Some(&why) {
             tracing::warn!(peer = name, "not connected to peer: {why}");
@@ -252,9 +252,9 @@ async fn maintain_connection(links: Arc<Links>, target: PeerDialTarget) {
                 backoff.reset();
                 serve_with_spare_connection(&links, &target, uplink).await
             }
-            Err(why) => Disconnect::from_wire(why),
+            Err(why) => DisconnectReason::from_wire(why),
         };
-        // Another connection to the peer may still be open.
+        // Record the failure only if no other connection to the peer is open.
         if links.peers.paths(&target.name).is_empty() {
             links.peers.record_failure(&target.name, why);
         }
@@ -263,22 +263,27 @@ async fn maintain_connection(links: Arc<Links>, target: PeerDialTarget) {
     }
 }
 
-/// Connects to a server of an established peering, and stores what the peer says about itself.
+/// Connects to a server of an established peering, and stores the datacenter and trust domain that the peer reports.
 async fn connect_to_target(links: &Arc<Links>, target: &PeerDialTarget) -> Result<Uplink, String> {
     let mut dialling = links.peers.dialling.subscribe();
     // This cannot fail, because `links` owns the sender.
     let _ = dialling.wait_for(Option::is_some).await;
     let (dialer, tls) = dialling.borrow().clone().ok_or_else(|| RedeemError::NoCertificate.to_string())?;
     let (about, uplink) = connect_to_peer(links, &dialer, &tls, target, "").await?;
-    if let Err(error) = links.deps.serve.peer_updated(target.name.clone(), about).await {
+    if let Err(error) = links.deps.serve.record_peer_info(target.name.clone(), about).await {
         tracing::debug!(peer = target.name, error, "could not store the peer's datacenter and trust domain");
     }
     Ok(uplink)
 }
 
-/// Serves a dialed connection, and opens a spare connection while it is unresponsive. The spare is closed if the first
-/// connection recovers, and takes its place if it ends. Returns the reason why the last connection ended.
-async fn serve_with_spare_connection(links: &Arc<Links>, target: &PeerDialTarget, mut uplink: Uplink) -> Disconnect {
+/// Serves a dialed connection, and opens a spare connection whenever the dialed connection is unresponsive. If the
+/// dialed connection recovers, the spare is closed. If the dialed connection ends, the spare replaces it. Returns the
+/// reason why the last connection ended.
+async fn serve_with_spare_connection(
+    links: &Arc<Links>,
+    target: &PeerDialTarget,
+    mut uplink: Uplink,
+) -> DisconnectReason {
     let peering = (target.name.as_str(), &target.peering);
     let serve_dialed =
         |uplink: &Uplink| Box::pin(serve_peer_connection(links, peering, &target.address, uplink.clone(), true));
@@ -321,7 +326,7 @@ pub(super) async fn serve_peer_connection(
     server: &str,
     uplink: Uplink,
     is_ours: bool,
-) -> Disconnect {
+) -> DisconnectReason {
     let open = PeerConnection {
         peering: peering.clone(),
         server: server.into(),
@@ -335,9 +340,9 @@ pub(super) async fn serve_peer_connection(
         if of_peer.len() >= LINKS_MAX {
             let why = "this server has too many connections to the peer".to_owned();
             uplink.close(&why);
-            return Disconnect::Other(why);
+            return DisconnectReason::Other(why);
         }
-        of_peer.iter_mut().for_each(PeerConnection::request_sign_of_life);
+        of_peer.iter_mut().for_each(PeerConnection::send_liveness_probe);
         of_peer.push(open);
     }
     let (_guard, since) = (ConnectionGuard { peers: &links.peers, name, uplink: &uplink }, Instant::now());
@@ -355,12 +360,12 @@ pub(super) async fn serve_peer_connection(
     if is_ours {
         links.transports.record_end(&uplink, since.elapsed());
     }
-    Disconnect::from_wire(why)
+    DisconnectReason::from_wire(why)
 }
 
 /// Records why an inbound peer connection closed.
-pub(super) fn record_disconnect(links: &Links, name: &str, why: Disconnect) {
-    if links.peers.paths(name).is_empty() && why != Disconnect::Introduced {
+pub(super) fn record_disconnect(links: &Links, name: &str, why: DisconnectReason) {
+    if links.peers.paths(name).is_empty() && why != DisconnectReason::Introduced {
         links.peers.record_failure(name, why);
     }
 }
@@ -437,7 +442,7 @@ pub(super) async fn accept_peer_handshake(
         Err(why) => write(&mut stream, &refusal_head(why.clone()), &[]).await,
     };
     written.map_err(|error| error.to_string())?;
-    // The response must be delivered before the connection is closed.
+    // Wait for the peer to end the stream, because the response must be delivered before the connection is closed.
     let _ = tokio::io::AsyncWriteExt::shutdown(&mut stream).await;
     let _ = tokio::io::AsyncReadExt::read(&mut stream, &mut [0]).await;
     judged.map(|name| (name, peering))
@@ -505,7 +510,7 @@ impl Wan {
             };
             match connect_to_peer(&links, &dialer, &tls, &target, &token.establishment_secret).await {
                 Ok((about, uplink)) => {
-                    uplink.close(Disconnect::Introduced.to_wire());
+                    uplink.close(DisconnectReason::Introduced.to_wire());
                     return Ok(about);
                 }
                 Err(cause) => failure = RedeemError::Handshake { address: address.clone(), cause },
@@ -522,9 +527,10 @@ impl Wan {
     }
 
     /// Waits up to `longest` for a connection to a peer.
-    pub(crate) async fn until_peer_connected(&self, name: &str, longest: Duration) {
+    pub(crate) async fn wait_for_peer_connection(&self, name: &str, longest: Duration) {
         let Some(links) = self.links_if_running() else { return };
-        // A connection of the peering that was just replaced must not count.
+        // The peering may have just been replaced. Close the old peering's connections, so that the wait below does not
+        // mistake them for connections of the new peering.
         links.peers.retain_peers(&links.deps.store.read(State::peers));
         let mut changed = links.peers.changed.subscribe();
         let linked = async { while links.peers.paths(name).is_empty() && changed.changed().await.is_ok() {} };

@@ -52,9 +52,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The size threshold for streaming a response body, in bytes. Smaller bodies are read whole.
 const UNSTREAMED_BODY_BYTES_MAX: usize = 256 << 10;
 
-/// The answer to a DNS query whose token was rejected. It is an empty packet, for which an agent returns SERVFAIL. An
-/// error is not used, because it would make a client agent fall back to its cache.
-pub(super) const DNS_DENIED: DnsAnswer = DnsAnswer { head: DnsReply::Whole, packet: Bytes::new() };
+/// The answer to a DNS query whose token was rejected: an empty packet, which an agent turns into SERVFAIL. Returning
+/// an error instead would make a client agent fall back to its cache.
+pub(super) const DENIED_DNS_ANSWER: DnsAnswer = DnsAnswer { head: DnsReply::Whole, packet: Bytes::new() };
 
 /// Why a remote request got no response.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -100,10 +100,11 @@ fn remote_request_head<'r>(to: RemoteTarget<'_>, request: &'r Request, agent: &'
 }
 
 impl Wan {
-    /// Sends an HTTP request. With `has_cached`, a read times out sooner.
+    /// Sends an HTTP request. A read has a shorter timeout if `has_cached` is true.
     ///
     /// # Errors
-    /// [`RemoteError`].
+    /// Fails if the target is unknown, or if no server returns a usable response. Also fails if `request` came over a
+    /// site connection. See [`RemoteError`].
     pub async fn send_remote_http(
         &self,
         to: RemoteTarget<'_>,
@@ -125,7 +126,7 @@ impl Wan {
         if let Some((fleet, route)) = self.fleet_route_to(to) {
             return fleet.http(route, request, limit).await;
         }
-        let links = self.links_to(to)?;
+        let links = self.links_for_target(to)?;
         let head = remote_request_head(to, request, &self.identity.node);
         let ask = |path: Path| http_via_path(path, &head, &request.body, limit.is_some());
         try_servers(&links, to, reads, limit, ask).await
@@ -134,7 +135,7 @@ impl Wan {
     /// Sends a DNS query.
     ///
     /// # Errors
-    /// [`RemoteError`].
+    /// Fails if the datacenter is unknown, or if no server returns a usable answer. See [`RemoteError`].
     pub async fn query_remote_dns(
         &self,
         datacenter: &str,
@@ -153,7 +154,7 @@ impl Wan {
         let to = RemoteTarget::Datacenter(datacenter);
         // For DNS, report a configured datacenter as unreachable rather than unknown, even if it has never been
         // reached.
-        let links = self.links_to(to).map_err(|error| {
+        let links = self.links_for_target(to).map_err(|error| {
             if self.datacenter_may_exist(datacenter) { RemoteError::NoResponse(no_route_error(to)) } else { error }
         })?;
         let ask = |path: Path| self.dns_via_path(path, question, token);
@@ -163,7 +164,7 @@ impl Wan {
     /// Opens a tunnel to a remote mesh proxy.
     ///
     /// # Errors
-    /// [`RemoteError`].
+    /// Fails if the target is unknown, if no server responds, or if the tunnel is refused. See [`RemoteError`].
     pub async fn open_proxy_tunnel(
         &self,
         target: RemoteTarget<'_>,
@@ -172,7 +173,7 @@ impl Wan {
         if let Some((fleet, route)) = self.fleet_route_to(target) {
             return fleet.tunnel(route, to).await;
         }
-        let links = self.links_to(target)?;
+        let links = self.links_for_target(target)?;
         let ask = |path: Path| async move {
             let (answer, stream) = send_and_read_head(&path, WanRequest::Proxy(to.clone()), &[]).await?;
             match split_message::<ReplyHead<'_>>(&answer).map_err(connection_lost_error)?.0 {
@@ -190,7 +191,7 @@ impl Wan {
 
     /// Sends a DNS query with a token, as an HTTP request. A server that runs version 0.6 either relays that request or
     /// responds with 404. After a 404, the result is `None`.
-    async fn dns_with_token(
+    async fn query_dns_with_token(
         &self,
         path: Path,
         question: &DnsQuestion,
@@ -212,7 +213,7 @@ impl Wan {
 
     async fn dns_via_path(&self, path: Path, question: &DnsQuestion, token: &str) -> Result<DnsAnswer, CallError> {
         if !token.is_empty()
-            && let Some(answer) = self.dns_with_token(path.clone(), question, token).await?
+            && let Some(answer) = self.query_dns_with_token(path.clone(), question, token).await?
         {
             return Ok(answer);
         }
@@ -228,7 +229,7 @@ impl Wan {
     }
 
     /// Returns the connections to use for a datacenter of the WAN pool or for a cluster peer.
-    fn links_to(&self, to: RemoteTarget<'_>) -> Result<Arc<Links>, RemoteError> {
+    fn links_for_target(&self, to: RemoteTarget<'_>) -> Result<Arc<Links>, RemoteError> {
         let links = self.links_if_running();
         let is_known = match to {
             RemoteTarget::Datacenter(name) => self.is_in_pool(name),
@@ -255,7 +256,7 @@ impl Wan {
     }
 }
 
-/// Keeps a site from using this datacenter's recursors.
+/// Filters a site's DNS answer, so that the site cannot make this datacenter query its DNS recursors.
 fn refuse_recursion_request(answer: DnsAnswer) -> Result<DnsAnswer, CallError> {
     match answer.head {
         DnsReply::Whole | DnsReply::Resolve { .. } => Ok(DnsAnswer { head: DnsReply::Whole, ..answer }),
@@ -267,12 +268,13 @@ fn refuse_recursion_request(answer: DnsAnswer) -> Result<DnsAnswer, CallError> {
 
 fn decode_dns_answer(response: &Response) -> Result<DnsAnswer, CallError> {
     if response.status == StatusCode::FORBIDDEN {
-        return Ok(DNS_DENIED);
+        return Ok(DENIED_DNS_ANSWER);
     }
     if response.status != StatusCode::OK {
         return Err(CallError::Refused(format!("the DNS query failed with status {}", response.status)));
     }
-    // The response holds a packet and the names that remain to be resolved.
+    // Allow twice the size of a DNS message, because the response holds both a packet and the names that remain to be
+    // resolved.
     if response.body_bytes().len() > 2 * MESSAGE_BYTES_MAX {
         return Err(connection_lost_error("the DNS response is too large"));
     }

@@ -21,13 +21,15 @@ use super::links::Links;
 use crate::load_shedding::TunnelSlot;
 use crate::rpc::frame::{HEAD_BYTES_MAX, PAYLOAD_BYTES_MAX, ProxyAddress, ReplyHead};
 
-/// The maximum number of concurrent requests from one server, not counting mesh tunnels. Most of them are blocking queries.
+/// The maximum number of concurrent requests from one server, not counting mesh tunnels. Most of these requests are
+/// blocking queries.
 const STREAMS_PER_SERVER_MAX: u32 = 16_384;
 
 /// The maximum number of concurrent requests from one server of a peer.
 const PEER_STREAMS_MAX: u32 = 1_024;
 
-/// The maximum number of mesh tunnels on a connection, in both directions. Their windows must fit in 4 GiB.
+/// The maximum number of mesh tunnels on a connection, in both directions. The flow control windows of all these
+/// tunnels must fit in 4 GiB.
 const TUNNELS_PER_SERVER_MAX: u32 = 12_288;
 const PEER_TUNNELS_MAX: u32 = 2_048;
 
@@ -53,14 +55,14 @@ pub(super) async fn serve(links: Arc<Links>, uplink: Uplink, peer: Option<Arc<st
         while streams.try_join_next().is_some() {}
         let (links, asked_by, peer) = (Arc::clone(&links), uplink.clone(), peer.clone());
         streams.spawn(async move {
-            // The requester sees the stream close.
+            // On an error, only log: the requester notices the failure because the stream closes.
             if let Err(error) = serve_request(&links, &asked_by, peer, stream).await {
                 tracing::debug!(%error, "could not serve a WAN request");
             }
         });
         // Raise the stream limit before it is reached, because it takes the requester a round trip to learn that a
         // stream has closed.
-        let streams_max = requests_max + uplink.open_tunnels();
+        let streams_max = requests_max + uplink.open_tunnel_count();
         if streams.len() * 4 > allowed as usize && allowed < streams_max {
             allowed = (allowed * 2).min(streams_max);
             uplink.set_stream_limit(allowed);
@@ -72,16 +74,17 @@ pub(super) async fn serve(links: Arc<Links>, uplink: Uplink, peer: Option<Arc<st
 enum DispatchOutcome {
     /// The request was answered, or needs no response.
     Done,
-    /// The request was relayed to another server on the second stream.
+    /// The request was relayed to another server. The first stream leads to the requester, and the second to that
+    /// server.
     Passed(Box<dyn Stream>, Box<dyn Stream>),
-    /// The two streams are proxied to each other.
+    /// The request opened a tunnel, whose data must be copied between the two streams.
     Joined(Box<dyn Stream>, Box<dyn Stream>, TunnelSlot),
-    /// This server responds on the stream.
+    /// This server handles the request itself. The future produces the response, which must be sent on the stream.
     Asked(Box<dyn Stream>, BoxFuture<'static, Response>),
 }
 
-/// Serves one request. Thousands of requests may block at once, so short-lived state is boxed and then freed before
-/// blocking.
+/// Serves one request. Thousands of requests may block at once, so short-lived state is boxed, and each box is freed
+/// before the request blocks.
 async fn serve_request(
     links: &Arc<Links>,
     uplink: &Uplink,
@@ -91,7 +94,9 @@ async fn serve_request(
     match Box::pin(read_and_dispatch(links, uplink, peer, stream)).await? {
         DispatchOutcome::Done => {}
         DispatchOutcome::Passed(asking, answering) => Box::pin(relay(asking, answering)).await,
-        DispatchOutcome::Joined(asking, answering, memory) => Box::pin(join(asking, answering, memory)).await,
+        DispatchOutcome::Joined(asking, answering, memory) => {
+            Box::pin(copy_tunnel_data(asking, answering, memory)).await
+        }
         DispatchOutcome::Asked(stream, responding) => {
             let (mut from, mut to) = tokio::io::split(stream);
             tokio::select! {
@@ -110,7 +115,7 @@ async fn serve_request(
 }
 
 /// Copies the data of a tunnel. When either side disconnects, both streams close.
-async fn join(mut asking: Box<dyn Stream>, mut answering: Box<dyn Stream>, memory: TunnelSlot) {
+async fn copy_tunnel_data(mut asking: Box<dyn Stream>, mut answering: Box<dyn Stream>, memory: TunnelSlot) {
     tokio::select! {
         biased;
         () = memory.until_out_of_memory() => {}
@@ -121,7 +126,7 @@ async fn join(mut asking: Box<dyn Stream>, mut answering: Box<dyn Stream>, memor
 /// Admits a tunnel that ends at this server or passes through it.
 fn admit_tunnel(links: &Links, uplink: &Uplink, is_peer: bool) -> Result<TunnelSlot, String> {
     let tunnels_max = if is_peer { PEER_TUNNELS_MAX } else { TUNNELS_PER_SERVER_MAX };
-    if uplink.open_tunnels() >= tunnels_max {
+    if uplink.open_tunnel_count() >= tunnels_max {
         return Err(format!("the WAN connection has reached its limit of {tunnels_max} mesh connections"));
     }
     links.deps.serve.admit_tunnel().map_err(|error| error.to_string())
@@ -134,7 +139,7 @@ async fn connect_tunnel(
     to: ProxyAddress<'_>,
 ) -> Result<(Box<dyn Stream>, TunnelSlot), String> {
     let memory = admit_tunnel(links, uplink, peer.is_some())?;
-    Ok((links.deps.serve.proxy_from_remote(peer, to).await?, memory))
+    Ok((links.deps.serve.open_proxy_connection_for_remote(peer, to).await?, memory))
 }
 
 /// Opens the stream on which a request is relayed to the next server of its route. A tunnel also gets a slot.
@@ -234,7 +239,7 @@ async fn read_and_dispatch(
             write(&mut stream, &ReplyHead::Done, &view).await.map_err(io_error_text)?;
         }
         WanRequest::Dns { head, wan_addresses } => {
-            let answer = match links.deps.serve.dns_from_remote(head, payload, wan_addresses).await {
+            let answer = match links.deps.serve.handle_dns_from_remote(head, payload, wan_addresses).await {
                 Ok(answer) => write(&mut stream, &ReplyHead::Dns(answer.head), &answer.packet).await,
                 Err(why) => write(&mut stream, &refusal_head(why), &[]).await,
             };
@@ -249,7 +254,7 @@ async fn read_and_dispatch(
             Err(why) => write(&mut stream, &refusal_head(why), &[]).await.map_err(io_error_text)?,
         },
         WanRequest::Http(head) => {
-            return Ok(DispatchOutcome::Asked(stream, links.deps.serve.http_from_remote(peer, head, payload)));
+            return Ok(DispatchOutcome::Asked(stream, links.deps.serve.handle_http_from_remote(peer, head, payload)));
         }
     }
     Ok(DispatchOutcome::Done)
@@ -286,7 +291,7 @@ async fn relay(asking: Box<dyn Stream>, answering: Box<dyn Stream>) {
         let _ = to_server.shutdown().await;
     };
     let back = async {
-        // The requester sees the stream end even if the copy fails.
+        // Ignore a failed copy, because the requester sees the end of the stream in either case.
         let _ = copy_with_lazy_buffer(&mut reply, &mut to_asker).await;
         let _ = to_asker.shutdown().await;
     };

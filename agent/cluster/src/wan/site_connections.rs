@@ -19,7 +19,7 @@ use super::{FailureView, RemoteError};
 use crate::rpc::frame::ProxyAddress;
 
 /// A future that serves an accepted site connection until the connection ends.
-pub(super) type ServeSite = BoxFuture<'static, ()>;
+pub(super) type ServeSiteFuture = BoxFuture<'static, ()>;
 
 /// The destination of a request: a datacenter, and the sites or hubs whose connections may lead to that datacenter.
 pub(super) struct SiteRoute<'a> {
@@ -44,15 +44,16 @@ pub(super) trait SiteConnections: Send + Sync {
         links: &'a Arc<Links>,
         uplink: &'a Uplink,
         tls: &'a WanTls,
-    ) -> BoxFuture<'a, Result<ServeSite, String>>;
+    ) -> BoxFuture<'a, Result<ServeSiteFuture, String>>;
 
     /// Stores a hub's invitation, and waits for the connection to that hub.
     fn join<'a>(&'a self, invitation: &'a Invitation) -> BoxFuture<'a, Result<(), String>>;
 
     /// Tracks the site connections of another server of this datacenter until the connection to that server ends.
-    fn follow_sibling(self: Arc<Self>, sibling: Uplink) -> BoxFuture<'static, ()>;
+    fn track_sibling_site_connections(self: Arc<Self>, sibling: Uplink) -> BoxFuture<'static, ()>;
 
-    /// Serves a request that the caller has verified to come directly from a server of this datacenter.
+    /// Serves a request from a sibling server. The caller has verified that the request comes directly from a server of
+    /// this datacenter.
     fn serve_sibling(
         &self,
         request: SiblingRequest,
@@ -69,8 +70,8 @@ pub(super) trait SiteConnections: Send + Sync {
     /// Whether the remote end of a WAN pool connection is a hub.
     fn is_hub_connection(&self, uplink: &Uplink) -> bool;
 
-    /// The ID of the Raft cluster behind the connection to a site or hub.
-    fn cluster_of(&self, name: &str) -> Option<Arc<str>>;
+    /// The Raft cluster ID of a connected site or hub.
+    fn cluster_id_of(&self, name: &str) -> Option<Arc<str>>;
 
     /// The errors that keep this server from connecting to its hubs.
     fn failures(&self) -> Vec<FailureView>;

@@ -1,6 +1,6 @@
 //! Applies CA rotations and revocations to the open connections of the WAN pool.
 
-use agent_core::ca::enrollment::follow_datacenter_ca;
+use agent_core::ca::enrollment::replace_datacenter_ca_op;
 use agent_core::state::tables::Collection;
 use agent_core::watch::Topic;
 use agent_tls::sites::verify_ignoring_dates;
@@ -13,19 +13,21 @@ use super::admission::{CA_WRITE_RETRY_DELAY, local_server};
 use super::links::Links;
 use super::trust::verify_against_pinned_ca;
 
-/// Resolves with a reason to close a connection to a server of `datacenter`, once its certificate is no longer accepted.
-pub(super) async fn until_distrusted(links: &Links, uplink: &Uplink, datacenter: &str) -> String {
+/// Waits until the certificate of the connected server of `datacenter` is no longer accepted. Returns the reason for
+/// closing the connection.
+pub(super) async fn wait_until_certificate_rejected(links: &Links, uplink: &Uplink, datacenter: &str) -> String {
     let tls = &links.deps.tls;
     let has_own_ca = stored_ca_if_issuer(links, uplink, datacenter).is_some() || tls.check_peer(&uplink.chain).is_err();
     if datacenter == links.identity.datacenter || !has_own_ca {
         return tls.until_peer_is_rejected(&uplink.chain).await.to_string();
     }
     let mut changed = links.deps.store.watch(&[Topic::documents(Collection::Authority)]);
-    // The CA of an inviting datacenter is stored after the handshake.
+    // Wait until the remote datacenter's CA is stored. If the remote datacenter sent the invitation, its CA is stored
+    // only after the handshake.
     while stored_ca_if_issuer(links, uplink, datacenter).is_none() {
         (&mut changed).await;
     }
-    pin_successor(links, uplink, datacenter).await;
+    pin_successor_ca(links, uplink, datacenter).await;
     let stored = || links.deps.store.read(|state| state.datacenter_ca(datacenter)).map(|record| record.index);
     loop {
         let index = stored();
@@ -45,15 +47,16 @@ fn stored_ca_if_issuer(links: &Links, uplink: &Uplink, datacenter: &str) -> Opti
     verify_ignoring_dates(&ca, &uplink.chain).is_ok().then_some(ca)
 }
 
-/// Replaces the stored CA of `datacenter` if that CA has cross-signed a successor. A server with the built-in CA sends
-/// its leaf certificate, its current CA, and then its former CAs, so a chain in any other order changes nothing.
-async fn pin_successor(links: &Links, uplink: &Uplink, datacenter: &str) {
+/// Replaces the stored CA of `datacenter` if that CA has cross-signed a successor. A server that uses the built-in CA
+/// sends its leaf certificate, its current CA, and then its former CAs. A chain in any other order leaves the stored CA
+/// unchanged.
+async fn pin_successor_ca(links: &Links, uplink: &Uplink, datacenter: &str) {
     let [_, current, former @ ..] = &uplink.chain[..] else { return };
     let is_self_signed_issuer = agent_tls::is_self_issued(current)
         && verify_against_pinned_ca(current, &uplink.chain, datacenter, &links.identity).is_ok();
     while is_self_signed_issuer
         && let Some(stored) = stored_ca_if_issuer(links, uplink, datacenter).filter(|stored| former.contains(stored))
-        && let Some(op) = links.deps.store.read(|state| follow_datacenter_ca(state, datacenter, &stored, current))
+        && let Some(op) = links.deps.store.read(|state| replace_datacenter_ca_op(state, datacenter, &stored, current))
     {
         match local_server(links).update_documents(vec![op]).await {
             Ok(()) => return tracing::info!(datacenter, "stored the new CA of a federated datacenter"),

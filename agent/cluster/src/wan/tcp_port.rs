@@ -1,7 +1,7 @@
-//! Opens the WAN port for TCP, which other clusters use if their uplinks block QUIC.
+//! Opens the WAN port for TCP connections. Other clusters connect over TCP if their uplinks block QUIC.
 //!
-//! A site only dials, and often runs on a network that its operator does not control. Its servers therefore keep the
-//! TCP port closed, unless the site is also a hub, federated or peered.
+//! A site makes only outbound connections, and often runs on a network that its operator does not control. A site's
+//! servers therefore keep the TCP port closed, unless the site is also a hub, is federated, or has a cluster peer.
 
 use std::net::SocketAddr;
 
@@ -18,7 +18,7 @@ use super::links::Links;
 /// The TCP side of the WAN port.
 pub(super) struct TcpPort {
     address: SocketAddr,
-    /// Whether `retry_join_wan` holds a site invitation, which may not be stored yet.
+    /// Whether `retry_join_wan` contains a site invitation. That invitation is not necessarily in the state store yet.
     is_configured_as_site: bool,
     is_wanted: bool,
     /// Resolves when [`TcpPort::update`] may have something to do.
@@ -37,9 +37,9 @@ impl TcpPort {
         }
     }
 
-    /// Opens or closes the port if the role of this datacenter has changed. Open connections are not affected.
+    /// Opens or closes the port if the role of this datacenter has changed. Existing connections are not affected.
     pub async fn update(&mut self, links: &Links, quic: &mut QuicEndpoint) {
-        let is_wanted = !links.deps.store.read(|state| self.is_only_site(state, links.env.clock.wall_ms()))
+        let is_wanted = !links.deps.store.read(|state| self.is_outbound_only_site(state, links.env.clock.wall_ms()))
             || !links.remote_members().is_empty();
         match (std::mem::replace(&mut self.is_wanted, is_wanted), is_wanted) {
             (false, true) => listen(quic, self.address).await,
@@ -48,12 +48,12 @@ impl TcpPort {
         }
     }
 
-    fn is_only_site(&self, state: &State, now_ms: u64) -> bool {
+    fn is_outbound_only_site(&self, state: &State, now_ms: u64) -> bool {
         (self.is_configured_as_site || state.hubs().next().is_some()) && !state.may_be_dialed_over_wan(now_ms)
     }
 }
 
-/// Listens on a TCP address. An unavailable port does not affect the other ports.
+/// Listens on a TCP address. If the port is unavailable, only logs an error, so the other ports keep working.
 pub(super) async fn listen(quic: &mut QuicEndpoint, address: SocketAddr) {
     if let Err(error) = quic.listen_tcp(address).await {
         tracing::error!(

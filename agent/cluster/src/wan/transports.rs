@@ -7,7 +7,7 @@ use std::time::Duration;
 use agent_uplink::{POOL_KEEP_ALIVE, Transport, TransportChoice, Uplink};
 use parking_lot::Mutex;
 
-/// The maximum number of remembered addresses. A forgotten address is tried over QUIC first.
+/// The maximum number of addresses whose transport is remembered. Any other address is tried over QUIC first.
 const ADDRESSES_MAX: usize = 1_024;
 
 /// The transport choices that differ from the default, by dialed address.

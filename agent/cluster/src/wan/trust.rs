@@ -61,8 +61,8 @@ pub(super) fn identify_server_by_certificate(
     Err(format!("could not verify the remote server's certificate with any trusted CA ({why})"))
 }
 
-/// Verifies that the CA `authority` issued the certificate in `chain` for `server_name`. That CA is trusted only for
-/// the servers of a cluster peer.
+/// Verifies that `chain` holds a certificate for `server_name` that was issued by the CA `authority`. That CA is
+/// trusted only for the servers of a cluster peer.
 pub(super) fn verify_peer_server(
     authority: &[u8],
     chain: &[CertificateDer<'_>],
@@ -83,7 +83,8 @@ pub(super) fn verify_peer_server(
     }
 }
 
-/// Identifies a server by its certificate, using the CA in its chain that matches an invitation's digest.
+/// Identifies a server by its certificate. The issuer must be the CA in `chain` whose digest equals `authority`, which
+/// comes from an invitation.
 pub(super) fn identify_server_by_ca_digest(
     chain: &[CertificateDer<'_>],
     authority: Digest,
@@ -97,8 +98,8 @@ pub(super) fn identify_server_by_ca_digest(
     )
 }
 
-/// Verifies that `ca` has issued a server certificate for `datacenter`. Returns the certificate's validity period
-/// without checking that period.
+/// Verifies that `ca` has issued a server certificate for `datacenter`. Returns the certificate's validity period, but
+/// does not check whether the certificate is currently valid.
 pub(super) fn verify_against_pinned_ca(
     ca: &[u8],
     chain: &[CertificateDer<'_>],

@@ -1,6 +1,6 @@
 //! Base64 decoding that matches Go: line breaks and trailing bits are ignored.
 //!
-//! The `base64` crate decodes; this module computes the error positions that Go would report.
+//! The `base64` crate does the decoding. This module computes the error positions that Go would report.
 
 use base64::Engine;
 use base64::alphabet::STANDARD;
@@ -11,7 +11,7 @@ const GO_BASE64_ENGINE: GeneralPurpose = GeneralPurpose::new(&STANDARD, PAD.with
 /// Decodes `text`.
 ///
 /// # Errors
-/// `illegal base64 data at input byte N`.
+/// Invalid input fails with Go's message, `illegal base64 data at input byte N`.
 pub fn decode(text: &[u8]) -> Result<Vec<u8>, String> {
     let symbols: Vec<u8> = text.iter().copied().filter(|byte| !is_line_break(*byte)).collect();
     GO_BASE64_ENGINE.decode(symbols).map_err(|_| format!("illegal base64 data at input byte {}", error_offset(text)))
@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn error_offsets_match_go() {
+    fn errors_contain_the_same_byte_offsets_as_in_go() {
         for (text, at) in [
             ("!", 0),
             ("abc", 0),
@@ -83,7 +83,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn encode_and_decode_round_trip(bytes in prop::collection::vec(any::<u8>(), 0..50)) {
+        fn decoding_reverses_encoding(bytes in prop::collection::vec(any::<u8>(), 0..50)) {
             prop_assert_eq!(decode(GO_BASE64_ENGINE.encode(&bytes).as_bytes()), Ok(bytes));
         }
     }

@@ -15,7 +15,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_gos_boolean_spellings_are_accepted() {
+    fn booleans_are_parsed_as_in_go() {
         for (text, expected) in [
             ("1", Some(true)),
             ("T", Some(true)),

@@ -15,7 +15,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_message_counts_and_lists_the_errors() {
+    fn the_message_contains_the_error_count_and_each_error() {
         let mistakes = ["first", "second"];
         assert_eq!(error_list(&mistakes[..1]), "1 error occurred:\n\t* first\n\n");
         assert_eq!(error_list(&mistakes), "2 errors occurred:\n\t* first\n\t* second\n\n");

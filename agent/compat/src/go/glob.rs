@@ -5,7 +5,7 @@
 pub fn matches(pattern: &str, text: &str) -> bool {
     let (pattern, text): (Vec<char>, Vec<char>) = (pattern.chars().collect(), text.chars().collect());
     let (mut at, mut place) = (0, 0);
-    // The position of the last `*` in the pattern, and the end of the text that this `*` has matched so far.
+    // The pattern position of the last `*`, and the text position up to which that `*` has matched so far.
     let mut star: Option<(usize, usize)> = None;
     loop {
         if pattern.get(at) == Some(&'*') {

@@ -20,7 +20,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn io_errors_match_gos_messages() {
+    fn io_error_messages_are_the_same_as_in_go() {
         for (number, expected) in [
             (2, "no such file or directory"),
             (13, "permission denied"),

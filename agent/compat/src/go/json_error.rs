@@ -1,6 +1,6 @@
 //! Translates `serde_json` errors to the messages of Go's JSON decoder.
 //!
-//! Clients print these messages and scripts match on them.
+//! The messages must match Go's, because clients print them and scripts search for them.
 
 use serde_json::Value;
 
@@ -46,8 +46,9 @@ pub fn json_type_error(value: &Value, go_type: &str) -> String {
 
 /// Returns Go's message for a field of the wrong type. `field` includes its struct type, as in `Entry.flags`.
 #[must_use]
-pub fn json_field_error(value: &Value, field: &str, go_type: &str) -> String {
-    // A number can be the wrong type for an integer field only because of its value, so the message shows the value.
+pub fn format_json_field_error(value: &Value, field: &str, go_type: &str) -> String {
+    // Show the number in the message, because an integer field rejects a number only if that particular value does not
+    // fit.
     let digits = match value {
         Value::Number(number) if matches!(go_type, "int" | "int64" | "uint" | "uint64") => format!(" {number}"),
         _ => String::new(),
@@ -68,10 +69,11 @@ pub fn json_kind(value: &Value) -> &'static str {
     }
 }
 
-/// Returns the input before the invalid character, and the character.
+/// Returns the input that precedes the invalid character, together with that character.
 fn split_at_invalid_character<'a>(json: &'a str, error: &serde_json::Error) -> Option<(&'a str, char)> {
     let start: usize = json.split_inclusive('\n').take(error.line().checked_sub(1)?).map(str::len).sum();
-    // An unexpected line feed is reported at the start of the next line.
+    // For an unexpected line feed, `serde_json` reports the start of the next line. Subtracting 1 then gives the
+    // position of the line feed.
     let at = (start + error.column()).checked_sub(1)?;
     let (before, rest) = json.split_at_checked(at)?;
     Some((before, rest.chars().next()?))
@@ -115,7 +117,7 @@ mod tests {
 
     /// `consul kv import` of Consul 1.8.7 prints the same messages, except for the byte order mark.
     #[test]
-    fn syntax_errors_match_gos_messages() {
+    fn syntax_error_messages_are_the_same_as_in_go() {
         for (json, expected) in [
             ("[", "unexpected end of JSON input"),
             ("x", "invalid character 'x' looking for beginning of value"),
@@ -145,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn type_errors_match_gos_messages() {
+    fn type_error_messages_are_the_same_as_in_go() {
         let prefix = "json: cannot unmarshal";
         assert_eq!(
             json_type_error(&Value::from("x"), "api.TxnOps"),
@@ -157,7 +159,7 @@ mod tests {
             (Value::from(5), "string", "number into Go struct field A.B of type string"),
             (Value::from(true), "uint64", "bool into Go struct field A.B of type uint64"),
         ] {
-            assert_eq!(json_field_error(&value, "A.B", go_type), format!("{prefix} {expected}"));
+            assert_eq!(format_json_field_error(&value, "A.B", go_type), format!("{prefix} {expected}"));
         }
     }
 }

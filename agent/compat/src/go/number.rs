@@ -41,8 +41,8 @@ pub fn atoi(text: &str) -> Result<i64, String> {
 /// digits.
 ///
 /// # Errors
-/// The kind of error; each caller formats its own message.
-pub fn uint_literal(text: &str) -> Result<u64, StrconvError> {
+/// Returns only the kind of error, because each caller formats its own message.
+pub fn parse_uint_literal(text: &str) -> Result<u64, StrconvError> {
     let lower = text.to_ascii_lowercase();
     let (radix, body) = match lower.as_bytes() {
         [b'0', b'x', ..] => (16, &lower[2..]),
@@ -62,9 +62,9 @@ pub fn uint_literal(text: &str) -> Result<u64, StrconvError> {
 /// Parses a Go integer literal with an optional sign.
 ///
 /// # Errors
-/// As [`uint_literal`].
-pub fn int_literal(text: &str) -> Result<i64, StrconvError> {
-    parse_with_sign(text, uint_literal)
+/// Fails with the same kinds of error as [`parse_uint_literal`].
+pub fn parse_int_literal(text: &str) -> Result<i64, StrconvError> {
+    parse_with_sign(text, parse_uint_literal)
 }
 
 fn parse_with_sign(text: &str, unsigned: impl Fn(&str) -> Result<u64, StrconvError>) -> Result<i64, StrconvError> {
@@ -141,10 +141,10 @@ mod tests {
             ("+-5", Err(StrconvError::Syntax)),
             ("09", Err(StrconvError::Syntax)),
         ] {
-            assert_eq!(int_literal(text), expected, "{text:?}");
+            assert_eq!(parse_int_literal(text), expected, "{text:?}");
         }
         assert_eq!(
-            (uint_literal("18446744073709551615"), uint_literal("+1")),
+            (parse_uint_literal("18446744073709551615"), parse_uint_literal("+1")),
             (Ok(u64::MAX), Err(StrconvError::Syntax))
         );
     }

@@ -9,7 +9,7 @@ pub fn clean_path(path: &str) -> String {
         match part {
             "" | "." => {}
             ".." if parts.last().is_some_and(|last| *last != "..") => _ = parts.pop(),
-            // The root has no parent.
+            // Ignore `..` at the root, because the root has no parent.
             ".." if is_rooted => {}
             part => parts.push(part),
         }

@@ -2,8 +2,9 @@
 //!
 //! In Go, `\d`, `\w`, `\s` and `\b` are ASCII-only, so they are rewritten before `regex` compiles the pattern.
 //!
-//! `regex` expands and case-folds character classes before it applies its size limit. Folding visits every code point,
-//! so a short untrusted pattern could take seconds. The rewrite therefore also estimates and bounds that work.
+//! `regex` expands and case-folds character classes before it applies its size limit. Case folding visits every code
+//! point of a class, so a short untrusted pattern could take seconds to compile. The rewriting step therefore also
+//! estimates and limits that work.
 
 use std::convert::Infallible;
 
@@ -20,7 +21,7 @@ const UNICODE_CASE_FOLD_COST: u64 = char::MAX as u64;
 /// The limit on the total cost of the patterns that one [`RegexCompiler`] compiles.
 const CLASS_EXPANSION_COST_MAX: u64 = 32 * UNICODE_CASE_FOLD_COST;
 
-/// The cost of expanding a Unicode class, which takes several kilobytes.
+/// The cost of expanding one Unicode class. An expanded class occupies several kilobytes.
 const UNICODE_CLASS_COST: u64 = CLASS_EXPANSION_COST_MAX / 1024;
 
 /// The default limits of the `regex` crate.
@@ -86,9 +87,11 @@ struct Rewriter<'a> {
     /// The number of leading bytes of `pattern` that have been translated into `output`.
     copied: usize,
     output: String,
-    /// Whether `(?i)` has occurred. Its scope is ignored, which only overestimates the cost.
+    /// Whether `(?i)` has occurred in the pattern so far. The flag's scope is ignored, which can only overestimate the
+    /// cost.
     folds_case: bool,
-    /// The number of enclosing nested classes and set operations. Each of them case-folds its contents again.
+    /// The number of nested classes and set operations that enclose the current position. Each level case-folds its
+    /// contents again.
     class_depth: u64,
     cost: u64,
 }
@@ -122,7 +125,7 @@ impl Rewriter<'_> {
     fn rewrite_unicode_class(&mut self, class: &ClassUnicode) {
         self.cost = self.cost.saturating_add(UNICODE_CLASS_COST);
         self.add_case_folding_cost(UNICODE_CASE_FOLD_COST);
-        // Go also negates a class with `\p{^Greek}`.
+        // In Go, `\p{^Greek}` is another way to negate a class.
         if let ClassUnicodeKind::Named(name) = &class.kind
             && let Some(name) = name.strip_prefix('^')
         {
@@ -234,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn expensive_classes_are_rejected_before_they_are_expanded() {
+    fn large_character_classes_are_rejected_before_they_are_expanded() {
         let repeated = [r"(?i)[\x00-\x{10FFFF}]", r"(?i:\p{Any})", r"(?i)[a\W]", "(?i)[a[^b]]", "(?i)[a[:^digit:]]"];
         let nested = format!(r"(?i){}\W{}", "[a".repeat(40), "]".repeat(40));
         for pattern in repeated.map(|class| class.repeat(40)).into_iter().chain([nested, r"\pL".repeat(2_000)]) {

@@ -25,8 +25,8 @@ pub fn quote(text: &str) -> String {
     out
 }
 
-/// Whether a character is printable. The only printable whitespace is the ASCII space. Rust's escaping uses the same
-/// rule, except for the first character of a string.
+/// Whether a character is printable. The only printable whitespace is the ASCII space. Rust's `escape_debug` uses the
+/// same rule, but treats the first character of a string differently. This function therefore puts an `a` before `c`.
 fn is_printable(c: char) -> bool {
     matches!(c, ' '..='~') || ['a', c].iter().collect::<String>().escape_debug().eq(['a', c])
 }
@@ -34,7 +34,8 @@ fn is_printable(c: char) -> bool {
 /// Decodes a quoted literal like Go's `strconv.Unquote`: double quotes with escapes, or backticks.
 #[must_use]
 pub fn unquote(literal: &str) -> Option<String> {
-    // Byte escapes may produce invalid UTF-8, which cannot match any stored name.
+    // Byte escapes may produce invalid UTF-8. A lossy conversion is acceptable, because invalid UTF-8 cannot match any
+    // stored name.
     unquote_bytes(literal).map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
 }
 
@@ -133,7 +134,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn quote_and_unquote_round_trip(text in any::<String>()) {
+        fn unquoting_reverses_quoting(text in any::<String>()) {
             prop_assert_eq!(unquote(&quote(&text)), Some(text));
         }
     }

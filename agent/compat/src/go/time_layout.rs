@@ -48,7 +48,7 @@ const LAYOUT_ELEMENTS: &[(&str, &str, LayoutElement)] = &[
     ("5", "%-S", LayoutElement::Number(Field::Second, 1, 2)),
 ];
 
-/// Returns the element at the start of a layout, other than fractional seconds.
+/// Returns the element at the start of a layout. Does not recognize the fractional seconds element.
 pub(super) fn leading_layout_element(example: &str) -> Option<&'static (&'static str, &'static str, LayoutElement)> {
     let first = example.as_bytes().first();
     LAYOUT_ELEMENTS.iter().filter(|(part, ..)| part.as_bytes().first() == first).find(|(part, ..)| {
@@ -69,13 +69,13 @@ pub(super) fn leading_fraction_element(example: &str) -> Option<&str> {
     is_whole.then(|| &example[..example.len() - behind.len()])
 }
 
-/// Parses an RFC 3339 time to Unix milliseconds; 0 if it is invalid.
+/// Parses an RFC 3339 time to Unix milliseconds. Returns 0 if the text is invalid.
 #[must_use]
 pub fn parse_time(text: &str) -> i64 {
     try_parse_time(text).unwrap_or(0)
 }
 
-/// Parses an RFC 3339 time to Unix milliseconds; `None` if it is invalid.
+/// Parses an RFC 3339 time to Unix milliseconds. Returns `None` if the text is invalid.
 #[must_use]
 pub fn try_parse_time(text: &str) -> Option<i64> {
     text.parse().ok().map(Timestamp::as_millisecond)

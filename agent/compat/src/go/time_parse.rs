@@ -28,7 +28,7 @@ const DAYS: &[&str] = &["Monday", "Tuesday", "Wednesday", "Thursday", "Friday", 
 pub(super) enum LayoutElement {
     /// A number, with its minimum and maximum digit counts.
     Number(Field, usize, usize),
-    /// A 2-digit year, from 1969 onward.
+    /// A 2-digit year, which stands for a year from 1969 to 2068.
     ShortYear,
     /// A month name; the short form has 3 letters.
     Month { is_short: bool },
@@ -38,7 +38,7 @@ pub(super) enum LayoutElement {
     HalfOfDay { is_upper: bool },
     /// The UTC offset, in the layout's format, or `Z` if the layout allows it.
     Offset,
-    /// A time zone abbreviation. Its offset is unknown, so it is treated as UTC, as in Go.
+    /// A time zone abbreviation. The zone's offset is unknown, so the time is treated as UTC, as in Go.
     Zone,
 }
 
@@ -71,7 +71,7 @@ pub fn parse_time_with_layout(example: &str, text: &str) -> Result<i64, String> 
         } else if let Some((written, _, part)) = leading_layout_element(wanted) {
             rest = time.parse_layout_element(*part, written, rest).ok_or_else(|| mismatch(rest, written))?;
             wanted = &wanted[written.len()..];
-            // Seconds may have a fraction even if the layout has none.
+            // Accept fractional seconds in the input even if the layout has no element for them.
             if matches!(part, LayoutElement::Number(Field::Second, ..)) && leading_fraction_element(wanted).is_none() {
                 rest = time.parse_fraction(rest, None).unwrap_or(rest);
             }
@@ -94,7 +94,7 @@ pub fn parse_time_with_layout(example: &str, text: &str) -> Result<i64, String> 
 /// Strips a literal part of the layout from the start of `text`. A space matches any number of spaces.
 ///
 /// # Errors
-/// The remaining input at the first mismatch.
+/// If `text` does not match, returns the input that remains at the first mismatch.
 fn strip_literal<'t>(literal: &str, mut text: &'t str) -> Result<&'t str, &'t str> {
     let mut wanted = literal;
     while let Some(first) = wanted.chars().next() {
@@ -167,7 +167,8 @@ impl ParsedTimeFields {
                 }
                 let sign = if text.starts_with('-') { -1 } else { 1 };
                 let mut rest = text.strip_prefix(['+', '-'])?;
-                // The unit in seconds: hours, then minutes, then seconds.
+                // The length of the next offset field's unit, in seconds. The fields are hours, then minutes, then
+                // seconds.
                 let mut unit = 3_600;
                 for _ in written[1..].split(':').flat_map(|digits| digits.as_bytes().chunks(2)) {
                     if unit < 3_600 && written.contains(':') {
@@ -195,7 +196,7 @@ impl ParsedTimeFields {
         }
     }
 
-    /// Parses a decimal point and `count` digits, or all digits for `None`.
+    /// Parses a decimal point and `count` digits. If `count` is `None`, parses all the digits after the point.
     fn parse_fraction<'t>(&mut self, text: &'t str, count: Option<usize>) -> Option<&'t str> {
         let digits = text.strip_prefix(['.', ','])?;
         let all = digits.bytes().take_while(u8::is_ascii_digit).count();
@@ -272,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_match_gos_messages() {
+    fn error_messages_are_the_same_as_in_go() {
         for (text, expected) in [
             ("2017/12/31", r#" as "2006-01-02": cannot parse "/12/31" as "-""#),
             ("2017-12-3", r#" as "2006-01-02": cannot parse "3" as "02""#),
@@ -286,7 +287,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn format_and_parse_round_trip(at in -62_135_596_800_000i64..253_402_300_800_000) {
+        fn a_formatted_time_is_parsed_back_to_the_same_value(at in -62_135_596_800_000i64..253_402_300_800_000) {
             for example in ["2006-01-02T15:04:05.999Z07:00", "Monday, _2 Jan 2006 03:04:05.000 PM", "2006 __2 15 4 5.000"] {
                 prop_assert_eq!(parse_time_with_layout(example, &format_time(at, example)), Ok(at), "{}", example);
             }

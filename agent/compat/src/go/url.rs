@@ -1,7 +1,7 @@
 //! Escapes and unescapes URL paths and queries like Go's `net/url`.
 //!
-//! A plus sign is literal in a path and means a space in a query. Clients compare the escaped form, and it appears in
-//! error messages.
+//! A plus sign is literal in a path and means a space in a query. The escaping must match Go's, because clients compare
+//! escaped strings, and error messages contain them.
 
 /// Escapes a path like Go's `URL.EscapedPath`. Slashes are not escaped.
 #[must_use]
@@ -42,12 +42,13 @@ pub fn escape_query(text: &str) -> String {
     escaped.replace("%20", "+")
 }
 
-/// Parses query parameters in order. A semicolon is also a separator, as in the Go version of Consul 1.8. Returns
-/// `None` if an escape is malformed, because dropping a parameter could make a conditional write unconditional.
+/// Parses query parameters in order. A semicolon is also a separator, as in the version of Go that Consul 1.8 was built
+/// with. Returns `None` if an escape is malformed, because dropping a parameter could make a conditional write
+/// unconditional.
 #[must_use]
 pub fn parse_query(text: &str) -> Option<Vec<(String, String)>> {
     let pairs = text.split(['&', ';']).filter(|pair| !pair.is_empty());
-    // Allocate exactly, because thousands of blocking queries may each hold their parameters.
+    // Allocate the exact capacity, because thousands of blocking queries may each keep their parameters in memory.
     let mut query = Vec::with_capacity(pairs.clone().count());
     for pair in pairs {
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
@@ -56,7 +57,8 @@ pub fn parse_query(text: &str) -> Option<Vec<(String, String)>> {
     Some(query)
 }
 
-/// Unescapes a parameter. Invalid UTF-8 is replaced, and then treated like any other invalid value.
+/// Unescapes a parameter. Invalid UTF-8 becomes replacement characters, so callers handle it like any other invalid
+/// value.
 fn unescape_parameter(text: &str) -> Option<String> {
     let bytes = unescape(text, true)?;
     Some(String::from_utf8(bytes).unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned()))
@@ -121,7 +123,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn escape_and_unescape_round_trip(name in "\\PC*", value in "\\PC*") {
+        fn unescaping_reverses_escaping_for_paths_and_queries(name in "\\PC*", value in "\\PC*") {
             prop_assert_eq!(unescape_path(&escape_path(&name)), Some(name.clone()));
             let query = vec![(name, value)];
             prop_assert_eq!(parse_query(&encode_query(&query)), Some(query));

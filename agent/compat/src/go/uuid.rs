@@ -19,7 +19,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn errors_match_gos_messages() {
+    fn error_messages_are_the_same_as_in_go() {
         for (text, fault) in [
             ("40e4a748-2192-161a-0510-9bf59fe950b9", None),
             ("40E4A748-2192-161A-0510-9BF59FE950B9", None),

@@ -16,14 +16,14 @@ fn parse_command_line(line: &str) -> Result<ParsedFlags, FlagError> {
 }
 
 #[test]
-fn accepts_every_notation_of_a_value() {
+fn a_flag_with_a_value_is_accepted_in_every_notation() {
     for line in ["-name x", "--name x", "-name=x", "--name=x", "-name=y -name=x"] {
         assert_eq!(parse_command_line(line).unwrap().last("name"), Some("x"), "{line}");
     }
 }
 
 #[test]
-fn accepts_every_notation_of_a_boolean() {
+fn a_boolean_flag_is_accepted_in_every_notation() {
     for (line, on) in [("-b", true), ("--b", true), ("-b=T", true), ("-b=false", false), ("-b=0", false), ("", false)] {
         assert_eq!(parse_command_line(line).unwrap().bool("b"), on, "{line}");
     }
@@ -60,7 +60,7 @@ fn a_value_may_look_like_a_flag_or_be_empty() {
 }
 
 #[test]
-fn error_messages_match_go() {
+fn error_messages_are_the_same_as_in_go() {
     for (line, text) in [
         ("-x", "flag provided but not defined: -x"),
         ("--x=1", "flag provided but not defined: -x"),
@@ -85,7 +85,7 @@ fn help_is_sorted_and_wrapped() {
 }
 
 #[test]
-fn usage_after_an_error_uses_the_go_layout() {
+fn the_usage_text_after_an_error_is_formatted_as_in_go() {
     assert_eq!(
         usage_after_error(TEST_FLAGS),
         "Usage:\n  -b\tOn or off.\n  -flags uint\n    \tA number.\n  -name string\n    \tA name.\n  -tag value\n    \tA tag. May be given several times.\n"
@@ -111,7 +111,7 @@ proptest! {
 }
 
 #[test]
-fn signed_number_and_key_value_flags_are_validated() {
+fn signed_integer_flags_and_key_value_flags_are_validated() {
     let table = [FlagSpec::int("port", "A number."), FlagSpec::pair("meta", "Metadata.").repeated()];
     let read = |line: &str| parse(&table, &line.split(' ').map(str::to_owned).collect::<Vec<_>>());
     let parsed = read("-port=-0x10 -meta a=b=c -meta=d=").unwrap();

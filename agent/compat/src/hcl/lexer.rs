@@ -152,7 +152,7 @@ impl<'a> Lexer<'a> {
         };
         let hex = digits.strip_prefix("0x").or_else(|| digits.strip_prefix("0X"));
         let digits = hex.unwrap_or(digits);
-        // Rust's number parsers would accept a second sign.
+        // Reject a second sign here, because Rust's number parsers would accept it.
         if digits.starts_with(['-', '+']) {
             return Err(malformed());
         }
@@ -262,13 +262,14 @@ impl<'a> Lexer<'a> {
     }
 }
 
-/// Returns whether the character is whitespace, a Unicode space from a web page or word processor, or a byte order mark
-/// left by concatenating files. These are all invisible and have no other meaning outside strings.
+/// Whether the character is whitespace, a Unicode space (often pasted from a web page or word processor), or a byte
+/// order mark (left over when files are concatenated). These characters are all invisible and have no other meaning
+/// outside strings.
 fn is_blank(character: char) -> bool {
     character.is_whitespace() || matches!(character, '\u{feff}' | '\u{200b}')
 }
 
-/// Returns the error for a character that cannot start a token. An invisible character is shown by its code.
+/// Returns the error for a character that cannot start a token. An invisible character is shown as its code point.
 fn illegal_character_error(character: char, place: Position) -> ParseError {
     let cure = match character {
         '\'' | '\u{2018}'..='\u{201f}' | '\u{ab}' | '\u{bb}' => ": enclose strings in straight double quotes",

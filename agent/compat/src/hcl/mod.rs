@@ -1,7 +1,8 @@
 //! HCL 1 and JSON documents as one tree of [`serde_json::Value`].
 //!
-//! Consul's configuration files and ACL rules use HCL 1. HCL 2 parsers reject common parts of it: several attributes on
-//! one line, quoted keys and octal numbers. This module handles only syntax; the caller interprets the keys.
+//! Consul's configuration files and ACL rules use HCL 1. HCL 2 parsers reject syntax that is common in HCL 1: several
+//! attributes on one line, quoted keys and octal numbers. This module handles only syntax; the caller interprets the
+//! keys.
 //!
 //! A block becomes an object, and each label adds a level: `service "web" {}` is `{"service": {"web": {}}}`. A repeated
 //! key becomes an array if its values are objects or arrays; otherwise the last value wins. A caller that expects one
@@ -48,11 +49,11 @@ pub fn parse(text: &str) -> Result<Value, ParseError> {
     parser::parse_document(text).map(Value::from)
 }
 
-/// Parses a document as [`parse`] does, except that a repeated JSON field does not replace the earlier value. Its
-/// values are collected like repeated HCL blocks.
+/// Parses a document as [`parse`] does, except that a repeated JSON field does not replace the earlier value. The
+/// values of a repeated field are collected like repeated HCL blocks.
 ///
 /// # Errors
-/// As [`parse`].
+/// Fails in the same way as [`parse`].
 pub fn parse_keeping_repeated_keys(text: &str) -> Result<serde_json::Map<String, Value>, ParseError> {
     let mut document = parse(text)?;
     if text.trim_start().starts_with('{') {
@@ -62,10 +63,11 @@ pub fn parse_keeping_repeated_keys(text: &str) -> Result<serde_json::Map<String,
     Ok(document.as_object_mut().map(std::mem::take).unwrap_or_default())
 }
 
-/// Writes a string literal that [`parse`] reads as `text`.
+/// Quotes `text` as a string literal, so that [`parse`] reads the literal back as `text`.
 #[must_use]
 pub fn quote(text: &str) -> String {
-    // Inside `${...}`, HCL does not interpret escapes, and a quotation mark does not end the literal.
+    // Escape the `$` of `${`, because HCL treats `${...}` specially: inside it, escapes are not interpreted, and a
+    // quotation mark does not end the literal.
     crate::go::quote(text).replace("${", "\\u0024{")
 }
 

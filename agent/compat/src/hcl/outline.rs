@@ -8,7 +8,7 @@ use super::{ParseError, check_size, error_without_position, parse_json, parser};
 /// A value and its position.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Node {
-    /// The line of the value's key, or of the value itself in a list. The first line is 1.
+    /// The line number of the value's key. For a list item, the line number of the item itself. The first line is 1.
     pub line: usize,
     /// The value.
     pub content: Content,
@@ -45,7 +45,7 @@ impl From<Node> for Value {
 /// Reads HCL, or JSON if the first character is `{`.
 ///
 /// # Errors
-/// As [`super::parse`].
+/// Fails in the same way as [`super::parse`].
 pub fn parse(text: &str) -> Result<Node, ParseError> {
     if text.trim_start().starts_with('{') {
         return from_json(text);
@@ -57,7 +57,7 @@ pub fn parse(text: &str) -> Result<Node, ParseError> {
 /// Reads JSON.
 ///
 /// # Errors
-/// As [`parse_json`].
+/// Fails in the same way as [`parse_json`].
 pub fn from_json(text: &str) -> Result<Node, ParseError> {
     // `parse_json` validates the syntax and the nesting depth, so the scanner does not need to check them.
     parse_json(text)?;
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn equivalent_hcl_and_json_parse_to_the_same_line_numbers_and_values() {
+    fn equivalent_hcl_and_json_documents_yield_the_same_values_and_line_numbers() {
         let hcl = parse("\na \"b\" {\n c = [\n1,\n\"]\"] }\na \"d\" {}").unwrap();
         let json = parse("{\n\"a\": {\"b\": {\n \"c\": [\n1,\n\"\\u005d\"] }},\n\"a\": {\"d\": {}}}").unwrap();
         assert_eq!(line_numbers(&hcl), [1, 2, 2, 3, 4, 5, 6, 6]);

@@ -54,7 +54,7 @@ fn repeated_keys_are_merged_as_in_hcl_1() {
 }
 
 #[test]
-fn heredocs_keep_their_lines() {
+fn heredocs_preserve_line_breaks_and_relative_indentation() {
     for (text, expected) in [
         ("a = <<EOF\nx ${y} %{z}\n  \"q\"\nEOF\nb = 1", json!({"a": "x ${y} %{z}\n  \"q\"\n", "b": 1})),
         ("a = <<-EOF\n  x\n    y\n  EOF\n", json!({"a": "x\n  y\n"})),
@@ -120,12 +120,12 @@ fn json_must_be_an_object() {
 
 proptest! {
     #[test]
-    fn arbitrary_input_never_panics(text in r#"([a-c"{}\[\]=,<\-0xX9.\\u$\n #/*é]|EOF|<<E\n){0,40}"#) {
+    fn parsing_arbitrary_input_never_panics(text in r#"([a-c"{}\[\]=,<\-0xX9.\\u$\n #/*é]|EOF|<<E\n){0,40}"#) {
         let _ = parse(&text);
     }
 
     #[test]
-    fn a_quoted_string_is_read_unchanged(text in r#"(\$\{|[${}"\\\n\x01\x7f]|\PC){0,12}"#) {
+    fn a_quoted_string_is_parsed_back_to_the_original_text(text in r#"(\$\{|[${}"\\\n\x01\x7f]|\PC){0,12}"#) {
         prop_assert_eq!(parse(&format!("a = {}", quote(&text))), Ok(json!({"a": text})));
     }
 }

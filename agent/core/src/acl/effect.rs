@@ -2,8 +2,8 @@
 //! changes.
 //!
 //! A service instance is owned by its service name. A check is owned by its service, or by its node if the check has no
-//! service. A service ID or check ID grants no permissions. The catalog, transaction and agent endpoints and
-//! anti-entropy all use this module to authorize writes.
+//! service. A service ID or check ID grants no permissions. Anti-entropy and the catalog, transaction and agent
+//! endpoints all use this module to authorize writes.
 
 #[cfg(test)]
 mod tests;
@@ -51,16 +51,16 @@ impl<'a> WriteAuthorizer<'a> {
     /// Authorizes a change of the replicated state.
     ///
     /// # Errors
-    /// The first permission that is missing.
+    /// Returns the first permission that the sender lacks.
     pub fn authorize_command(&self, state: &State, command: &Command) -> Decision {
         match command {
             Command::Register(register) => self.authorize_registration(state, register),
             Command::Deregister { node, service_id, check_id } => self.require_node_write(node).or_else(|missing| {
                 let records = NodeRecords::Catalog(state, node);
                 match (service_id, check_id) {
-                    (Some(id), _) => self.require_owner_write(records, id),
+                    (Some(id), _) => self.require_service_or_node_write(records, id),
                     (None, Some(id)) => {
-                        self.require_owner_write(records, &records.check(id).ok_or(missing)?.service_id)
+                        self.require_service_or_node_write(records, &records.check(id).ok_or(missing)?.service_id)
                     }
                     (None, None) => Err(missing),
                 }
@@ -69,8 +69,8 @@ impl<'a> WriteAuthorizer<'a> {
             Command::SessionCreate(session) => self.require(Access::Write, Resource::Session(&session.node)),
             Command::SessionDestroy { id } => self.authorize_session_write(state, id),
             Command::Txn(ops) => self.authorize_transaction(state, ops).into_iter().collect(),
-            // These commands have endpoints with their own permissions. If they were accepted through any other
-            // endpoint, they could change anything.
+            // These commands come from the servers themselves, or from endpoints that check their own permissions.
+            // Require `acl:write` here, because these commands could change anything if another endpoint accepted them.
             Command::TombstoneReap { .. }
             | Command::Autopilot { .. }
             | Command::PluginChunk { .. }
@@ -100,7 +100,7 @@ impl<'a> WriteAuthorizer<'a> {
     /// Authorizes a change of the services and checks that are registered with the agent of `node`.
     ///
     /// # Errors
-    /// The first permission that is missing.
+    /// Returns the first permission that the sender lacks.
     pub fn authorize_local_change(&self, view: &LocalView, node: &str, input: &Input) -> Decision {
         let records = NodeRecords::Agent(view, node);
         match input {
@@ -109,12 +109,13 @@ impl<'a> WriteAuthorizer<'a> {
                 spec.checks.iter().try_for_each(|check| self.authorize_local_check(records, check))
             }
             Input::AddCheck { spec, .. } => {
-                self.require_owner_write(records, &spec.service_id)?;
+                self.require_service_or_node_write(records, &spec.service_id)?;
                 self.authorize_local_check(records, spec)
             }
             Input::RemoveService { id } => {
                 self.authorize_existing_service(records, id)?;
-                // The sidecar is removed too. Write access to the sidecar's destination service is sufficient for that.
+                // Removing a service also removes its sidecar. Write access to the sidecar's destination service is
+                // sufficient to remove the sidecar.
                 let Some(sidecar) = view.sidecar_of(id) else { return Ok(()) };
                 let destination = sidecar.proxy_destination().unwrap_or_default();
                 self.require_service_name_write(records, &destination)
@@ -153,7 +154,8 @@ impl<'a> WriteAuthorizer<'a> {
         if known.is_none_or(|known| !skip_node_update && !is_same_node(known, node)) {
             self.authorize_node_write(state, node)?;
         } else if service.is_none() && checks.is_empty() {
-            // Nothing changes, but the command would still be written to the log.
+            // Require `node:write` even though nothing changes, because the command would still be written to the Raft
+            // log.
             self.require_node_write(&node.name)?;
         }
         let records = NodeRecords::Catalog(state, &node.name);
@@ -161,7 +163,7 @@ impl<'a> WriteAuthorizer<'a> {
         let included = service.as_ref().map(|service| id_or_name(&service.id, &service.name));
         checks.iter().try_for_each(|check| {
             if included != Some(&check.service_id) {
-                self.require_owner_write(records, &check.service_id)?;
+                self.require_service_or_node_write(records, &check.service_id)?;
             }
             self.authorize_check_id(records, id_or_name(&check.id, &check.name), included)
         })
@@ -185,9 +187,9 @@ impl<'a> WriteAuthorizer<'a> {
             }
             TxnOp::Check { check, .. } => {
                 let records = NodeRecords::Catalog(state, &check.node);
-                self.require_owner_write(records, &check.service_id)?;
-                // The check is stored with its instance's service name. Consul requires write access to the service
-                // name in the request, so that name is authorized too.
+                self.require_service_or_node_write(records, &check.service_id)?;
+                // The stored check takes its service name from the service instance, not from the request. However,
+                // Consul requires write access to the service name in the request, so check that name too.
                 if !check.service_id.is_empty() && !check.service_name.is_empty() {
                     self.require_service_name_write(records, &check.service_name)?;
                 }
@@ -230,18 +232,19 @@ impl<'a> WriteAuthorizer<'a> {
     }
 
     /// Authorizes the use of a check ID. The ID of a built-in check has an owner even if the check does not exist.
-    /// `included` is the ID of an already authorized service that is registered together with the check.
+    /// `included` is the ID of the service, if any, that is being registered together with the check and has already
+    /// been authorized.
     fn authorize_check_id(&self, records: NodeRecords<'_>, id: &str, included: Option<&str>) -> Decision {
         self.authorize_existing_check(records, id)?;
         match id.strip_prefix(SERVICE_MAINTENANCE_PREFIX) {
-            Some(service_id) if included != Some(service_id) => self.require_owner_write(records, service_id),
+            Some(service_id) if included != Some(service_id) => self.require_service_or_node_write(records, service_id),
             None if id == SERF_HEALTH || id == NODE_MAINTENANCE_ID => self.require_node_write(records.node()),
             Some(_) | None => Ok(()),
         }
     }
 
     fn authorize_existing_check(&self, records: NodeRecords<'_>, id: &str) -> Decision {
-        records.check(id).map_or(Ok(()), |check| self.require_owner_write(records, &check.service_id))
+        records.check(id).map_or(Ok(()), |check| self.require_service_or_node_write(records, &check.service_id))
     }
 
     fn authorize_existing_service(&self, records: NodeRecords<'_>, id: &str) -> Decision {
@@ -249,7 +252,7 @@ impl<'a> WriteAuthorizer<'a> {
     }
 
     /// Requires write access to the service of the instance `service_id`, or to the node if there is no such instance.
-    fn require_owner_write(&self, records: NodeRecords<'_>, service_id: &str) -> Decision {
+    fn require_service_or_node_write(&self, records: NodeRecords<'_>, service_id: &str) -> Decision {
         self.require_service_name_write(records, records.service(service_id).map_or("", |service| &service.name))
     }
 

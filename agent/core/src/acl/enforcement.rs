@@ -1,9 +1,9 @@
-//! Whether ACLs are enforced in a datacenter that has them enabled.
+//! Decides whether ACLs are enforced in a datacenter that has them enabled.
 //!
-//! ACLs are enforced, with one exception. Up to version 0.6, a datacenter that had data when ACLs were enabled stayed
-//! open (did not enforce ACLs) until it was bootstrapped. An upgrade must not lock out the clients of such a
-//! datacenter, so the first upgraded server records whether the datacenter was open. Without that record, ACLs are
-//! enforced.
+//! ACLs are enforced, with one exception. Up to version 0.6, if ACLs were enabled in a datacenter that already had
+//! data, the datacenter stayed open (did not enforce ACLs) until it was bootstrapped. An upgrade must not lock out the
+//! clients of such a datacenter, so the first upgraded server records whether the datacenter was open. Without that
+//! record, ACLs are enforced.
 
 use serde_json::json;
 
@@ -28,7 +28,7 @@ pub fn is_bootstrapped(state: &State) -> bool {
 
 /// Returns the index at which `acl bootstrap` became unavailable, or `None` while any caller can run that command. At a
 /// site, a token from the hub also makes the command unavailable, because the site then already has an administrator.
-/// A node token does not.
+/// Node tokens do not make the command unavailable.
 #[must_use]
 pub fn index_when_bootstrap_was_disabled(state: &State) -> Option<Index> {
     if let Some(marker) = state.document(Collection::Setting, BOOTSTRAP_SETTING_ID).value {
@@ -47,10 +47,10 @@ pub fn is_unenforced_since_upgrade(state: &State) -> bool {
 }
 
 /// Returns the command that records whether the datacenter was open (did not enforce ACLs), or `None` if there is
-/// nothing to record. A server proposes the command on its first start after an upgrade. It must do so before raising
-/// the feature level, because a level below [`ACLS`] shows that the previous version ran without ACLs.
+/// nothing to record. A server proposes the command on its first start after an upgrade. The server must do so before
+/// it raises the feature level, because a level below [`ACLS`] shows that the previous version ran without ACLs.
 #[must_use]
-pub fn record_upgrade_command(state: &State) -> Option<Command> {
+pub fn upgrade_marker_command(state: &State) -> Option<Command> {
     if is_bootstrapped(state) || state.document(Collection::Setting, UPGRADE_SETTING_ID).value.is_some() {
         return None;
     }
@@ -69,7 +69,7 @@ mod tests {
     use crate::state::tables::{Node, Service, Session};
     use crate::state::{Proposal, apply};
 
-    fn write(state: &mut State, command: impl FnOnce(&State) -> Command) {
+    fn apply_command(state: &mut State, command: impl FnOnce(&State) -> Command) {
         let (index, command) = (state.index + 1, command(state));
         apply(state, index, &Proposal { id: 1, now_ms: 1, command });
     }
@@ -78,15 +78,17 @@ mod tests {
     fn acls_stay_unenforced_only_if_they_were_unenforced_before_the_upgrade() {
         for (level, has_data, expected) in [(ACLS, true, true), (ACLS, false, false), (TLS, true, false)] {
             let mut state = State::default();
-            write(&mut state, |state| raise_level_command(state, level));
+            apply_command(&mut state, |state| raise_level_command(state, level));
             if has_data {
-                write(&mut state, |_| Command::Kv(KvOp::Set(KvWrite { key: "a".into(), ..KvWrite::default() })));
+                apply_command(&mut state, |_| {
+                    Command::Kv(KvOp::Set(KvWrite { key: "a".into(), ..KvWrite::default() }))
+                });
             }
             assert!(!is_unenforced_since_upgrade(&state));
-            write(&mut state, |state| record_upgrade_command(state).unwrap());
+            apply_command(&mut state, |state| upgrade_marker_command(state).unwrap());
             assert_eq!(is_unenforced_since_upgrade(&state), expected);
-            assert_eq!(record_upgrade_command(&state), None, "the first server decides");
-            write(&mut state, |_| {
+            assert_eq!(upgrade_marker_command(&state), None, "the first server decides");
+            apply_command(&mut state, |_| {
                 Command::Documents(vec![Record::new(Collection::Setting, BOOTSTRAP_SETTING_ID, "").check_and_set_op()])
             });
             assert!(!is_unenforced_since_upgrade(&state));
@@ -98,15 +100,17 @@ mod tests {
         let cases = [(SERVER_SERVICE, false, false), ("web", false, true), (SERVER_SERVICE, true, true)];
         for (name, has_session, expected) in cases {
             let mut state = State::default();
-            write(&mut state, |state| raise_level_command(state, ACLS));
+            apply_command(&mut state, |state| raise_level_command(state, ACLS));
             let node = Node { name: "n1".into(), ..Node::default() };
             let service = Some(Service { name: name.into(), ..Service::default() });
-            write(&mut state, |_| Command::Register(Box::new(Register { node, service, ..Register::default() })));
+            apply_command(&mut state, |_| {
+                Command::Register(Box::new(Register { node, service, ..Register::default() }))
+            });
             if has_session {
                 let session = Session { id: "s1".into(), node: "n1".into(), ..Session::default() };
-                write(&mut state, |_| Command::SessionCreate(Box::new(session)));
+                apply_command(&mut state, |_| Command::SessionCreate(Box::new(session)));
             }
-            write(&mut state, |state| record_upgrade_command(state).unwrap());
+            apply_command(&mut state, |state| upgrade_marker_command(state).unwrap());
             assert_eq!(is_unenforced_since_upgrade(&state), expected, "{name}, session: {has_session}");
         }
     }

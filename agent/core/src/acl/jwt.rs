@@ -119,7 +119,8 @@ fn parse_static_keys(pems: &[String]) -> Result<KeySet, SettingsError> {
     pems.iter().enumerate().map(parse).collect()
 }
 
-/// Rejects settings of the wrong type. Such a setting would otherwise be ignored, and its restriction not enforced.
+/// Rejects settings of the wrong type. Such a setting would otherwise be ignored, so its restriction would not be
+/// enforced.
 fn check_setting_types(settings: &Map<String, Value>) -> Result<(), SettingsError> {
     for (name, value) in settings.iter().filter(|(_, value)| !value.is_null()) {
         let (is_valid, expected) = match name.as_str() {
@@ -192,7 +193,8 @@ impl<'a> Jwt<'a> {
             serde_json::from_slice(&URL_SAFE_NO_PAD.decode(part).ok()?).ok()
         };
         let header = object(header).ok_or(JwtError::Malformed("the JWT header is not valid JSON"))?;
-        // RFC 7515, section 4.1.11: a critical extension must be understood, and this module implements no extensions.
+        // Reject any critical extension. RFC 7515, section 4.1.11 requires a verifier to understand critical
+        // extensions, and this module implements none.
         if header.contains_key("crit") {
             return Err(JwtError::Malformed("the JWT has a crit header, which is not supported"));
         }
@@ -219,7 +221,7 @@ impl<'a> Jwt<'a> {
     /// # Errors
     /// The reason the token is rejected.
     pub fn verify(&self, keys: &KeySet, settings: &Map<String, Value>, now_ms: UnixMs) -> Result<Identity, JwtError> {
-        // Earlier versions stored auth methods without this check.
+        // Check the setting types again, because earlier versions stored auth methods without this check.
         check_setting_types(settings)?;
         let (algorithm, supported) = (&self.algorithm, as_string_list(settings.get("JWTSupportedAlgs")));
         if !supported.is_empty() && !supported.contains(algorithm) {
@@ -377,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn verification_checks_the_signature_and_claims_and_maps_the_identity() {
+    fn verification_checks_the_signature_and_the_claims_and_returns_the_mapped_identity() {
         let random = SystemRandom::new();
         let document = EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &random).unwrap();
         let pair = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, document.as_ref(), &random).unwrap();

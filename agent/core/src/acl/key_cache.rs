@@ -1,7 +1,8 @@
 //! Decides when an issuer's key set is fetched again, and how long cached keys stay valid.
 //!
-//! Only a login token triggers a fetch, so an unused issuer costs no traffic. Any client can send a token with an
-//! unknown key, so the interval between fetches doubles as long as the fetches return no new keys.
+//! Keys are fetched only when a login presents a token, so an unused issuer causes no traffic. Any client can send a
+//! token that is signed with an unknown key. To limit the traffic from such tokens, the interval between fetches
+//! doubles as long as the fetches return no new keys.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,9 +12,9 @@ use crate::Instant;
 use crate::backoff::Backoff;
 
 /// How long cached keys are used without a fetch, by default.
-pub const MAX_AGE: Duration = Duration::from_secs(5 * 60);
+pub const FRESH_KEYS_AGE_MAX: Duration = Duration::from_secs(5 * 60);
 
-/// The maximum age of the keys that are used while the issuer is unreachable, measured from the last successful fetch.
+/// The maximum age of cached keys while the issuer is unreachable. The age is measured from the last successful fetch.
 pub(crate) const STALE_KEYS_AGE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// The time between fetches that bring no new keys.
@@ -72,7 +73,8 @@ impl KeyCache {
     #[must_use]
     pub fn next_fetch_time(&self, arrived: Instant, now: Instant) -> Option<Instant> {
         let Some(last) = self.last else { return Some(now) };
-        // A successful fetch that began before the token arrived may predate the token's key.
+        // A successful fetch makes another fetch unnecessary only if the successful fetch began after the token
+        // arrived. An earlier fetch may have run before the issuer published the token's key.
         let is_answered = arrived < if last.has_failed { last.ended } else { last.started };
         let allowed = now.max(last.ended + last.backoff.delay());
         (!is_answered && allowed <= now + BACKOFF_WAIT_MAX).then_some(allowed)
@@ -109,7 +111,7 @@ mod tests {
 
     #[test]
     fn cached_keys_stay_usable_for_a_day_during_an_issuer_outage() {
-        let mut cache = KeyCache::new(MAX_AGE);
+        let mut cache = KeyCache::new(FRESH_KEYS_AGE_MAX);
         assert_eq!(
             (
                 cache.usable_keys(instant_at_seconds(0)),
@@ -132,9 +134,9 @@ mod tests {
     }
 
     #[test]
-    fn key_fetches_for_unknown_signing_keys_are_limited_to_about_two_per_minute() {
+    fn unknown_signing_keys_cause_at_most_about_two_fetches_per_minute() {
         for result in [key_set_of_issuer("a"), None] {
-            let (mut cache, mut fetches) = (KeyCache::new(MAX_AGE), 0);
+            let (mut cache, mut fetches) = (KeyCache::new(FRESH_KEYS_AGE_MAX), 0);
             for second in 0..3600 {
                 if cache.next_fetch_time(instant_at_seconds(second), instant_at_seconds(second))
                     == Some(instant_at_seconds(second))
@@ -155,7 +157,7 @@ mod tests {
 
     #[test]
     fn logins_share_a_key_fetch_only_if_its_result_is_recent_enough() {
-        let mut cache = KeyCache::new(MAX_AGE);
+        let mut cache = KeyCache::new(FRESH_KEYS_AGE_MAX);
         cache.record_fetch(instant_at_seconds(10), instant_at_seconds(12), key_set_of_issuer("a"));
         assert_eq!(cache.next_fetch_time(instant_at_seconds(9), instant_at_seconds(12)), None);
         assert_eq!(cache.next_fetch_time(instant_at_seconds(11), instant_at_seconds(12)), Some(instant_at_seconds(13)));

@@ -77,8 +77,8 @@ struct Jwk {
 }
 
 impl PublicKey {
-    /// Reads a `PUBLIC KEY` block, or else the key of the first `CERTIFICATE` block; `None` if it is malformed or its
-    /// key type is not supported. As in Consul, a certificate's dates and issuer are not checked.
+    /// Reads a `PUBLIC KEY` block, or else the key of the first `CERTIFICATE` block. Returns `None` if the block is
+    /// malformed or its key type is not supported. As in Consul, a certificate's dates and issuer are not checked.
     #[must_use]
     pub fn from_pem(pem: &str) -> Option<PublicKey> {
         if let Some(der) = decode_pem_block(pem, "PUBLIC KEY") {
@@ -151,13 +151,13 @@ pub enum KeySetError {
     /// The document is not a JSON Web Key Set.
     #[error("the key set must be a JSON object with a \"keys\" list")]
     Malformed,
-    /// The key set has this many keys, which is more than [`KEYS_MAX`].
+    /// The key set has more than [`KEYS_MAX`] keys. Holds the number of keys.
     #[error("the key set has {0} keys, but the limit is {KEYS_MAX}")]
     TooManyKeys(usize),
     /// The document is not an OpenID Connect discovery document.
     #[error("the discovery document must be a JSON object with \"issuer\" and \"jwks_uri\"")]
     MalformedDiscovery,
-    /// The discovery document belongs to a different issuer, which the field names.
+    /// The discovery document belongs to a different issuer. Holds the issuer that is named in the document.
     #[error("the discovery document names the issuer {0:?}: set OIDCDiscoveryURL to that URL")]
     WrongIssuer(String),
 }
@@ -177,7 +177,7 @@ impl KeySet {
         }
     }
 
-    /// Restricts the keys to tokens with this `iss` claim.
+    /// Makes the keys valid only for tokens whose `iss` claim equals `issuer`.
     #[must_use]
     pub fn with_required_issuer(self, issuer: String) -> KeySet {
         KeySet { issuer: Some(issuer), ..self }

@@ -92,7 +92,7 @@ pub enum ReviewError {
     /// The token belongs to another kind of user.
     #[error("lookup failed: the token does not belong to a service account")]
     NotAServiceAccount,
-    /// The account object is not the account that was reviewed.
+    /// The service account object does not describe the account that the token review returned.
     #[error("lookup failed: the service account has another UID than the token")]
     UidMismatch,
 }
@@ -127,7 +127,7 @@ impl ServiceAccount {
     /// Applies the annotations of the object at [`ServiceAccount::path`].
     ///
     /// # Errors
-    /// The object is not the account that was reviewed.
+    /// The object does not describe the account that the token review returned.
     pub fn with_annotations(self, json: &[u8]) -> Result<ServiceAccount, ReviewError> {
         let object: Value = serde_json::from_slice(json).unwrap_or_default();
         if object["metadata"]["uid"] != self.uid {

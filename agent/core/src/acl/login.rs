@@ -26,7 +26,7 @@ pub struct Identity {
 impl Identity {
     /// The selectors that binding rules may use for this identity.
     #[must_use]
-    pub fn selector_family(&self) -> RecordKind {
+    pub fn selector_record_kind(&self) -> RecordKind {
         if self.service_account.is_some() { RecordKind::KubernetesLogin } else { RecordKind::Login }
     }
 
@@ -41,7 +41,8 @@ impl Identity {
 
 impl Selectable for Identity {
     fn select(&self, path: &[String]) -> filter::Value<'_> {
-        // An absent claim is empty, not `Missing`, which would satisfy every `matches` selector.
+        // Return an empty value for an absent claim. `Missing` would be unsafe, because it satisfies every `matches`
+        // selector.
         match path {
             [kind] if kind == "value" => filter::Value::TextMap(&self.values),
             [kind, name] if kind == "value" => self.values.get(name).map_or("", String::as_str).into(),
@@ -80,13 +81,14 @@ pub fn templated_policy_link(template: &str, name: &str) -> Value {
     }
 }
 
-/// Returns the token fields that an auth method's binding rules grant to an identity; empty if no rule matches.
+/// Returns the token fields that an auth method's binding rules grant to an identity. The result is empty if no rule
+/// matches.
 #[must_use]
 pub fn granted_token_fields(state: &State, method: &str, identity: &Identity, datacenter: &str) -> Map<String, Value> {
     let mut granted: BTreeMap<&str, Vec<Value>> = BTreeMap::new();
     for rule in Record::all(state, Collection::BindingRule) {
         let selects = || {
-            Filter::compile(identity.selector_family(), rule.string_field("Selector"))
+            Filter::compile(identity.selector_record_kind(), rule.string_field("Selector"))
                 .is_ok_and(|filter| filter.matches(identity))
         };
         if rule.string_field("AuthMethod") != method || !selects() {
@@ -133,7 +135,7 @@ mod tests {
     use crate::state::{Command, Proposal, apply};
 
     #[test]
-    fn matching_binding_rules_grant_roles_and_identities() {
+    fn a_login_gets_its_roles_and_identities_from_the_matching_binding_rules() {
         let mut state = State::default();
         let mut put = |record: &Record| {
             let index = state.index + 1;

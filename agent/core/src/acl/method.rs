@@ -16,17 +16,17 @@ pub const KUBERNETES: &str = "kubernetes";
 /// The supported auth method types.
 pub const TYPES: [&str; 2] = [JWT, KUBERNETES];
 
-/// A setting of an auth method appears in two spellings.
+/// The error for an auth method setting that appears twice, in different letter case.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("error decoding config: {name} is set twice")]
 pub struct DuplicateSetting {
     name: String,
 }
 
-/// Gives settings their documented spelling, because Consul ignores the letter case of their names.
+/// Converts setting names to their documented letter case. Names are accepted in any case, as in Consul.
 ///
 /// # Errors
-/// A setting appears in two spellings.
+/// A setting appears twice, in different letter case.
 pub fn canonical_settings(settings: Map<String, Value>) -> Result<Map<String, Value>, DuplicateSetting> {
     let mut canonical = Map::new();
     for (name, value) in settings {
@@ -42,7 +42,7 @@ pub fn canonical_settings(settings: Map<String, Value>) -> Result<Map<String, Va
     Ok(canonical)
 }
 
-/// An identity with every attribute that a login through `method` can have, for validating binding rules.
+/// Returns an identity for validating binding rules. It has every attribute that a login through `method` can have.
 #[must_use]
 pub fn sample_identity(method: &Record) -> Identity {
     let any = || "x".to_owned();

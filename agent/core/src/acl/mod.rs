@@ -1,8 +1,8 @@
 //! ACLs: rules, tokens and authorization.
 //!
 //! Operators write [`rules`] and link them to tokens, which are stored as [`record`]s. [`resolve`] merges a token's
-//! rules and [`templated`] policies into its [`Permissions`]. [`effect`] authorizes writes. [`login`] grants a token for a
-//! credential that [`jwt`] or [`kubernetes`] has verified. An issuer's [`key_set`] is stored in a [`key_cache`].
+//! rules and [`templated`] policies into its [`Permissions`]. [`effect`] authorizes writes. [`login`] grants a token
+//! for a credential that [`jwt`] or [`kubernetes`] has verified. An issuer's [`key_set`] is stored in a [`key_cache`].
 //! A node's certificate entitles it to a [`node_token`].
 
 pub mod effect;
@@ -27,7 +27,7 @@ pub use resolve::ResolvedToken;
 pub use rights::{Default, Permissions};
 use rules::Kind;
 
-/// The permissions of a request, for rules that filter results.
+/// The permissions of a request. Code that filters results by permission uses this trait.
 pub trait Authorize: Sync {
     /// Whether the request is authorized. The implementation may record denials.
     fn allows(&self, access: Access, resource: Resource<'_>) -> bool;
@@ -55,7 +55,8 @@ pub enum Resource<'a> {
     Event(&'a str),
     /// A hub's revisions. Without a `fleet` rule, both the `operator` rule and the `acl` rule must allow the access.
     Fleet,
-    /// Connections to the ports of a hub's sites. Neither another rule nor the default policy grants them.
+    /// Connections to the ports of a hub's sites. No other kind of rule grants this access, and neither does the
+    /// default policy.
     Forward,
     /// A key.
     Key(&'a str),

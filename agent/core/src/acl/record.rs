@@ -1,8 +1,9 @@
 //! Stored ACL records: tokens, policies, roles, auth methods and binding rules.
 //!
-//! Each record is a document with the fields of Consul's API, except the fields in the document header: the ID, the
-//! name (a token's secret), the indexes and the expiration time. Links to policies and roles are IDs. A dangling link
-//! grants nothing, so a deletion needs no cleanup. A built-in record is stored only after it has been modified.
+//! Each record is stored as a document. The document's header holds the ID, the name (for a token, the secret), the
+//! indexes and the expiration time. The document's content holds the other fields of Consul's API. A record links to
+//! policies and roles by ID. A dangling link grants nothing, so a deletion needs no cleanup. A built-in record is
+//! stored only after it has been modified.
 
 use serde_json::{Map, Value};
 
@@ -63,7 +64,7 @@ query_prefix "" { policy = "read" }
 service_prefix "" { policy = "read" intentions = "read" }
 session_prefix "" { policy = "read" }"#;
 
-/// A record that exists without a document.
+/// A built-in record, which exists even if no document is stored for it.
 struct BuiltIn {
     collection: Collection,
     id: &'static str,
@@ -256,7 +257,8 @@ impl Record {
     #[must_use]
     pub fn by_name(state: &State, collection: Collection, name: &str) -> Option<Record> {
         let document = state.document_named(collection, name).value;
-        // A modified built-in record may have been renamed.
+        // Match a built-in record by its original name only if no version of the record is stored, because a stored
+        // version may have been renamed.
         let built_in = || {
             let record = BuiltIn::in_collection(collection).find(|built_in| built_in.name == name)?.record();
             state.document(collection, &record.id).value.is_none().then_some(record)
@@ -321,7 +323,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_record_round_trips_through_a_document_with_unknown_fields() {
+    fn a_record_keeps_its_unknown_fields_when_it_is_stored_as_a_document() {
         let mut record = Record::new(Collection::AclToken, "a", "secret");
         record.members = json!({"Since": "2031", "Description": "d"}).as_object().expect("an object").clone();
         record.set("Policies", json!(["p"]));

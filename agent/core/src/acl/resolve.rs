@@ -17,7 +17,7 @@ use crate::watch::Topic;
 
 /// The datacenter context in which a token is resolved.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TokenScope {
+pub struct TokenResolutionContext {
     /// The datacenter.
     pub datacenter: String,
     /// The default policy, which applies if no rule matches.
@@ -92,7 +92,7 @@ pub fn permission_change_topics(accessor: Option<&str>) -> [Topic; 3] {
 /// Resolves a secret to its token's permissions, or `None` if there is no such token. An empty secret selects the
 /// anonymous token.
 #[must_use]
-pub fn resolve(state: &State, secret: &str, now_ms: UnixMs, place: &TokenScope) -> Option<ResolvedToken> {
+pub fn resolve(state: &State, secret: &str, now_ms: UnixMs, place: &TokenResolutionContext) -> Option<ResolvedToken> {
     let secret = if secret.is_empty() { ANONYMOUS_SECRET } else { secret };
     let token = Record::by_name(state, Collection::AclToken, secret).filter(|token| token.is_live(now_ms))?;
     let mut modify_index = token.modify_index;
@@ -146,7 +146,8 @@ fn token_rules(state: &State, token: &Record, datacenter: &str, modify_index: &m
     Some(rules)
 }
 
-/// Whether a service identity or templated policy applies in a datacenter. Stored records may predate validation.
+/// Whether a service identity or templated policy applies in a datacenter. Handles every JSON type, because the record
+/// may have been stored before these fields were validated.
 fn link_applies_in_datacenter(link: &Value, datacenter: &str) -> bool {
     ["Datacenters", "Datacenter"].into_iter().all(|field| match &link[field] {
         Value::Null => true,
@@ -188,7 +189,7 @@ mod tests {
     use crate::state::command::DocumentOp;
     use crate::state::{Command, Proposal, Reply, apply};
 
-    fn write(state: &mut State, command: Command) {
+    fn apply_command(state: &mut State, command: Command) {
         let index = state.index + 1;
         let reply = apply(state, index, &Proposal { id: 1, now_ms: 1, command }).reply;
         assert!(!matches!(reply, Reply::Refused(_) | Reply::Bool(false)), "{reply:?}");
@@ -198,11 +199,11 @@ mod tests {
         let mut record = Record::by_id(state, collection, id).unwrap_or(Record::new(collection, id, name));
         record.members = members.as_object().expect("an object").clone();
         record.expires_ms = if id == "t1" { 100 } else { 0 };
-        write(state, Command::Documents(vec![record.check_and_set_op()]));
+        apply_command(state, Command::Documents(vec![record.check_and_set_op()]));
     }
 
-    fn token_scope(default: Default) -> TokenScope {
-        TokenScope { datacenter: "dc1".to_owned(), default }
+    fn token_scope(default: Default) -> TokenResolutionContext {
+        TokenResolutionContext { datacenter: "dc1".to_owned(), default }
     }
 
     #[test]
@@ -301,12 +302,12 @@ mod tests {
         let mut state = State::default();
         let built_in = Record::by_id(&state, Collection::AclPolicy, MANAGEMENT_POLICY_ID).expect("it is built in");
         let mut read = parse(built_in.string_field("Rules"), RuleSyntax::Current).expect("they are right");
-        // The policy text has no rule of these kinds. Its other rules imply them, unless another policy of the token
-        // has a narrower rule.
+        // The policy text has no rules of the kinds below, so add such rules for the comparison. The policy's other
+        // rules imply these permissions, unless another policy of the token has a narrower rule.
         read.extend(
             [Kind::Mesh, Kind::Peering, Kind::Fleet, Kind::Rollout].map(|kind| Rule::exact(kind, "", Grant::Write)),
         );
-        // The text stays as in Consul, which has no such rule.
+        // Add the `forward` rule too. The policy text omits it in order to match Consul, which has no such rule.
         read.push(Rule::exact(Kind::Forward, "", Grant::Write));
         assert_eq!(rights, Permissions::new(read, Default::Deny), "what people read is what holds");
         store_acl_record(&mut state, Collection::AclToken, "a", "old", json!({"Type": "management"}));
@@ -341,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn the_index_of_a_resolved_token_ignores_changes_to_unrelated_policies() {
+    fn the_modify_index_of_a_resolved_token_is_not_affected_by_unrelated_policies() {
         let mut state = State::default();
         let index = |state: &State| resolve(state, "secret", 1, &token_scope(Default::Deny)).unwrap().modify_index;
         store_acl_record(&mut state, Collection::AclToken, "t", "secret", json!({"Roles": ["r"]}));
@@ -350,12 +351,12 @@ mod tests {
         store_acl_record(&mut state, Collection::AclPolicy, "other", "other", json!({}));
         assert_eq!(index(&state), 3);
         let delete = DocumentOp::Delete { collection: Collection::AclPolicy, id: "p".into(), cas: None };
-        write(&mut state, Command::Documents(vec![delete]));
+        apply_command(&mut state, Command::Documents(vec![delete]));
         assert_eq!(index(&state), 5);
     }
 
     #[test]
-    fn a_token_counts_as_unresolved_only_if_the_down_policy_denies_it() {
+    fn a_token_counts_as_unresolved_only_if_the_down_policy_denies_access() {
         assert!(ResolvedToken::from_down_policy(Default::Deny).is_unresolved());
         assert!(!ResolvedToken::from_down_policy(Default::Allow).is_unresolved());
         assert!(!ResolvedToken::new(Vec::new(), Default::Deny, "accessor").is_unresolved());

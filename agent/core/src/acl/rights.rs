@@ -12,15 +12,15 @@ use crate::state::tables::fold_case;
 pub enum Default {
     /// Nothing is allowed.
     Deny,
-    /// Everything is allowed except access to the ACL system, and forwarding the ports of sites.
+    /// Everything is allowed, except for access to the ACL system and port forwarding to sites.
     Allow,
 }
 
 /// The permissions of a token. An exact name takes precedence over a prefix, and a longer prefix over a shorter prefix.
 ///
-/// The catalog, certificates and intentions treat `db` and `DB` as one name. A request must therefore be allowed both
-/// as written and with case ignored: a grant applies only to the spelling in its rule, but a restriction applies to
-/// every spelling.
+/// The catalog, certificates and intentions treat `db` and `DB` as one name. A request is therefore checked twice, once
+/// as written and once ignoring case, and both checks must allow it. As a result, a grant applies only to the exact
+/// letter case in its rule, but a restriction applies in any letter case.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "RuleTable")]
 pub struct Permissions {
@@ -46,20 +46,21 @@ impl From<RuleTable> for Permissions {
 }
 
 impl Permissions {
-    /// Merges rules. Among rules for the same name, `deny` takes precedence, then the widest grant.
+    /// Merges rules. Among rules for the same name, `deny` takes precedence. If none of those rules is `deny`, the
+    /// widest grant applies.
     #[must_use]
     pub fn new(rules: impl IntoIterator<Item = Rule>, default: Default) -> Permissions {
         RuleTable::new(rules, default, Grant::max).into()
     }
 
-    /// Returns permissions that allow only the requests that all `limits` allow. The result has no rules of its own, so
-    /// it grants nothing if it is serialized.
+    /// Returns permissions that allow a request only if every entry in `limits` allows it. The result has no rules of
+    /// its own, so it grants nothing if it is serialized.
     #[must_use]
     pub fn intersection(limits: Vec<Permissions>) -> Permissions {
         Permissions { all_of: Some(limits.into()), ..Permissions::new([], Default::Deny) }
     }
 
-    /// Whether these permissions are an intersection, which is used for a caller whose request arrives over a site
+    /// Whether these permissions are an intersection. A caller gets an intersection if its request arrives over a site
     /// connection. Such permissions must never be widened.
     #[must_use]
     pub fn is_intersection(&self) -> bool {
@@ -93,13 +94,13 @@ impl Permissions {
         if let Some(limits) = &self.all_of {
             return limits.iter().all(|limit| limit.allows_all(access, resource));
         }
-        // Checking two names per rule covers all possible names: the rule's own name, and a longer name that no more
-        // specific rule matches.
+        // Checking two names per rule is enough to cover all possible names. The first is the rule's own name. The
+        // second is that name with a NUL appended, and stands for all longer names that have no more specific rule.
         let names = self.rules().map(|rule| rule.name).chain([String::new()]);
         names.flat_map(|name| [format!("{name}\0"), name]).all(|name| self.allows(access, resource(&name)))
     }
 
-    /// Whether there is a rule of this kind, so that no fallback applies.
+    /// Whether there is a rule of this kind. Such a rule disables the fallback that applies when the kind has no rule.
     #[must_use]
     pub fn has_rule(&self, kind: Kind) -> bool {
         self.written.entries().any(|(known, ..)| *known == kind)
@@ -252,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn a_star_in_a_rule_is_an_ordinary_name() {
+    fn an_asterisk_in_a_rule_is_not_a_wildcard() {
         for (text, default, expected) in [
             (r#"service "*" { policy = "write" intentions = "write" }"#, Default::Deny, [true, false]),
             (r#"service "" { policy = "write" intentions = "write" }"#, Default::Deny, [true, false]),
@@ -311,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn an_intention_without_a_service_rule_follows_the_default_policy() {
+    fn the_default_policy_decides_intention_access_if_no_service_rule_matches() {
         for (default, expected) in [(Default::Allow, true), (Default::Deny, false)] {
             let rights = parse_permissions(r#"service "db" { policy = "read" }"#, default);
             assert_eq!(rights.allows(Access::Write, Resource::Intention("web")), expected);
@@ -334,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn intersected_permissions_allow_only_what_all_of_them_allow() {
+    fn an_intersection_of_permission_sets_allows_access_only_if_every_set_does() {
         let limit = |prefix| {
             Permissions::new([Rule { is_prefix: true, ..Rule::exact(Kind::Key, prefix, Grant::Write) }], Default::Deny)
         };

@@ -121,7 +121,8 @@ impl RuleTable {
             if name.starts_with(&**found) {
                 return Some((found, *grant));
             }
-            // Any prefix rule that matches `name` sorts before `found`, so it is also a prefix of `found`.
+            // `found` does not match `name`. Any prefix that does match sorts before `found`, so it must also be a
+            // prefix of `found`. Therefore, search again with the common prefix of `name` and `found`.
             let common = name.bytes().zip(found.bytes()).take_while(|(one, other)| one == other).count();
             longest = &name.as_bytes()[..common];
         }

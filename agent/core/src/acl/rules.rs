@@ -36,11 +36,12 @@ pub enum Kind {
     Mesh,
     /// Cluster peerings.
     Peering,
-    /// A hub's revisions. Version 0.7 cannot decode this kind and the following ones: see `Kind::can_be_sent`.
+    /// The revisions on a hub. Version 0.7 cannot decode this variant or the variants after it. See
+    /// `Kind::can_be_sent_over_site_connection`.
     Fleet,
     /// Pausing and undoing a hub's rollouts.
     Rollout,
-    /// Forwarding ports of a hub's sites.
+    /// Port forwarding to a hub's sites.
     Forward,
 }
 
@@ -51,10 +52,10 @@ pub enum RulesError {
     /// The text is neither HCL nor JSON.
     #[error("Failed to parse ACL rules: {0}")]
     Syntax(hcl::ParseError),
-    /// A resource that has names is not written as a block.
+    /// A rule for a resource type with names, such as `key`, is not written as a block.
     #[error("Failed to parse ACL rules: {resource} needs a block, such as {resource} \"name\" {{ policy = \"read\" }}")]
     MissingBlock { resource: String },
-    /// The policy of a resource without names is invalid.
+    /// A rule for a resource type without names, such as `operator`, has an invalid policy.
     #[error("Invalid {resource} policy: {value}: use {}", allowed_grants(*.kind))]
     InvalidPolicy { kind: Kind, resource: String, value: Value },
     /// The policy in a named block is missing or invalid.
@@ -90,8 +91,9 @@ impl Kind {
         )
     }
 
-    /// Whether rules of this kind may be sent over a site connection, whose other end may run version 0.7.
-    pub(crate) fn can_be_sent(self) -> bool {
+    /// Whether rules of this kind may be sent over a site connection. The other end of the connection may run version
+    /// 0.7.
+    pub(crate) fn can_be_sent_over_site_connection(self) -> bool {
         self <= Kind::Peering
     }
 
@@ -133,7 +135,8 @@ const KINDS_BY_KEYWORD: [(&str, Kind); 16] = [
     ("forward", Kind::Forward),
 ];
 
-/// The policy of a rule. Among rules for the same resource, the greatest value wins.
+/// The policy of a rule. If several rules are written for the same name or the same prefix, the variant that is
+/// declared last in this enum takes precedence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Grant {
     /// Allows reads.
@@ -211,7 +214,7 @@ pub fn parse(text: &str, notation: RuleSyntax) -> Result<Vec<Rule>, RulesError> 
 /// Checks rules before they are stored.
 ///
 /// # Errors
-/// As [`parse`], or the rules contain a restriction that would not be enforced.
+/// Fails in the same cases as [`parse`], and also if the rules contain a restriction that would not be enforced.
 pub fn validate(text: &str, notation: RuleSyntax) -> Result<(), RulesError> {
     let document = parse_document(text)?;
     rules_of(&document, notation)?;
@@ -231,7 +234,8 @@ pub fn validate(text: &str, notation: RuleSyntax) -> Result<(), RulesError> {
     Ok(())
 }
 
-/// Returns a warning if top-level keywords name no resource, so that their rules grant nothing.
+/// Returns a warning if any top-level keyword is not a known resource, because the rules under such a keyword grant
+/// nothing.
 #[must_use]
 pub fn unknown_resource_warning(text: &str) -> Option<String> {
     const LISTED_KEYWORDS_MAX: usize = 10;
@@ -272,7 +276,7 @@ fn parse_document(text: &str) -> Result<Map<String, Value>, RulesError> {
     hcl::parse_keeping_repeated_keys(text).map_err(RulesError::Syntax)
 }
 
-/// The kind that a top-level keyword names, and whether its rules apply to prefixes.
+/// Returns the kind for a top-level keyword, and whether the keyword's rules match prefixes.
 fn parse_resource_keyword(word: &str, notation: RuleSyntax) -> Option<(Kind, bool)> {
     let word = word.to_ascii_lowercase();
     let found = match word.strip_suffix("_prefix") {
@@ -326,8 +330,9 @@ fn field_values<'a>(block: &'a Map<String, Value>, name: &str) -> impl Iterator<
     block.iter().filter(move |(written, _)| written.eq_ignore_ascii_case(name)).map(|(_, value)| value)
 }
 
-/// Returns the strictest grant among all spellings of a field, or `None` if the field is absent or empty. An invalid
-/// value is returned as the error.
+/// Returns the strictest grant in the field `name`. The field may occur several times, because its name is
+/// case-insensitive. Returns `None` if the field is absent or empty. If a value is invalid, returns that value as the
+/// error.
 fn grant_of<'a>(block: &'a Map<String, Value>, name: &str, kind: Kind) -> Result<Option<Grant>, &'a Value> {
     let mut strictest: Option<Grant> = None;
     for value in field_values(block, name).filter(|value| **value != "") {
@@ -337,8 +342,8 @@ fn grant_of<'a>(block: &'a Map<String, Value>, name: &str, kind: Kind) -> Result
     Ok(strictest)
 }
 
-/// Returns a resource's blocks with their names. An unnamed block gets the empty name, which as a prefix matches
-/// everything.
+/// Returns a resource's blocks with their names. An unnamed block gets the empty name, so an unnamed prefix rule
+/// matches everything.
 fn named_blocks<'a>(word: &str, value: &'a Value) -> Result<Vec<(&'a str, &'a Map<String, Value>)>, RulesError> {
     let wrong = || RulesError::MissingBlock { resource: word.to_owned() };
     let mut found = Vec::new();
@@ -378,7 +383,8 @@ pub(crate) fn format_rules(rules: &[Rule]) -> String {
     let (mut rules, mut written) = (rules.iter().peekable(), Vec::new());
     while let Some(Rule { kind, name, is_prefix, grant }) = rules.next() {
         let (word, grant) = (kind.resource_keyword(), grant.policy_keyword());
-        // An intention rule follows the service rule in whose block it belongs.
+        // An intention rule comes directly after its service rule in `rules`, and is written inside that service's
+        // block.
         let intentions = rules.next_if(|next| next.kind == Kind::Intention);
         let intentions =
             intentions.map(|rule| format!("  intentions = {:?}\n", rule.grant.policy_keyword())).unwrap_or_default();
@@ -394,7 +400,7 @@ pub(crate) fn format_rules(rules: &[Rule]) -> String {
 /// Translates legacy rules (before Consul 1.4) to the current syntax.
 ///
 /// # Errors
-/// As [`parse`].
+/// Fails in the same way as [`parse`].
 pub fn translate_legacy_rules(text: &str) -> Result<String, RulesError> {
     parse(text, RuleSyntax::Legacy).map(|rules| format_rules(&rules))
 }
@@ -429,7 +435,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_name_the_resource() {
+    fn a_parse_error_includes_the_resource_name() {
         for (text, part) in [
             ("key \"a\" { policy = ", "Failed to parse ACL rules: At 1:"),
             ("key \"a\" { policy = \"foo\" }", "Invalid key policy: \"foo\" for \"a\": use \"read\", \"list\""),
@@ -492,7 +498,7 @@ mod tests {
     }
 
     #[test]
-    fn translating_legacy_rules_keeps_names_that_look_like_interpolations() {
+    fn legacy_rule_translation_preserves_names_that_look_like_interpolations() {
         for name in ["${a}", "${\u{1}}", r"${a\b}", r#"${"}"#, "${"] {
             let text = serde_json::json!({"key": {name: {"policy": "deny"}}}).to_string();
             let expected = Rule { is_prefix: true, ..Rule::exact(Kind::Key, name, Grant::Deny) };
@@ -501,7 +507,7 @@ mod tests {
     }
 
     #[test]
-    fn translating_legacy_rules_keeps_the_intention_rules() {
+    fn legacy_rule_translation_preserves_intention_rules() {
         let text = r#"service "a" { policy = "write" intentions = "deny" } service "b" { policy = "read" }"#;
         assert_eq!(
             parse_current_rules(&translate_legacy_rules(text).expect("valid rules")),

@@ -19,10 +19,10 @@ pub struct Template {
     rules: &'static [(Kind, &'static str, Grant)],
 }
 
-/// The template of service identities.
+/// The name of the template that provides the rules for service identities.
 pub(crate) const SERVICE_TEMPLATE_NAME: &str = "builtin/service";
 
-/// The template of node identities.
+/// The name of the template that provides the rules for node identities.
 pub(crate) const NODE_TEMPLATE_NAME: &str = "builtin/node";
 
 /// All templates, sorted by name.
@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_templated_policy_displays_the_same_rules_that_it_enforces() {
+    fn the_displayed_rules_of_a_templated_policy_match_its_enforced_rules() {
         for template in &TEMPLATES {
             let rights = |rules| Permissions::new(rules, Default::Deny);
             let shown = parse(&template.render_for_name("web"), RuleSyntax::Current).expect(template.name);

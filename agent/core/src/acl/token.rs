@@ -48,13 +48,13 @@ pub enum TokenError {
     /// The named field is not a UUID.
     #[error("Invalid Token: {0} is not a valid UUID")]
     InvalidId(&'static str),
-    /// An ID is in the range of built-in records.
+    /// An ID is in the range that is reserved for built-in records.
     #[error("Invalid Token: UUIDs with the prefix {RESERVED_PREFIX:?} are reserved")]
     ReservedId,
     /// The value of the named field is already the accessor ID or secret of another token.
     #[error("Invalid Token: {0} is already in use")]
     IdInUse(&'static str),
-    /// A new token names an auth method.
+    /// A request to create a token specifies an auth method.
     #[error("AuthMethod field is disallowed outside of Login")]
     AuthMethodSet,
     /// The request contains legacy rules.
@@ -93,7 +93,7 @@ pub enum TokenError {
     /// The token to clone is a legacy token.
     #[error("Cannot clone a legacy ACL with this endpoint")]
     LegacyClone,
-    /// A request deletes its own token.
+    /// A request tries to delete the token that it is authenticated with.
     #[error("Deletion of the request's authorization token is not permitted")]
     SelfDeletion,
     /// The token to update or clone is a node token.
@@ -109,7 +109,7 @@ pub fn find(state: &State, accessor: &str, now_ms: UnixMs) -> Option<Record> {
 /// Builds a new token. `uuid` generates the IDs that the request omits.
 ///
 /// # Errors
-/// An ID or the expiration is invalid, or the request sets a field that belongs to another endpoint.
+/// An ID or the expiration is invalid, or the request sets a field that only another endpoint may set.
 pub fn create(
     state: &State,
     request: &TokenRequest,
@@ -140,7 +140,7 @@ pub fn create(
 /// The token does not exist, or the request changes an immutable field.
 pub fn update(state: &State, accessor: &str, request: &TokenRequest, now_ms: UnixMs) -> Result<Record, TokenError> {
     let mut token = find(state, accessor, now_ms).ok_or_else(|| TokenError::NotFound(accessor.to_owned()))?;
-    if node_token::is_marked(&token) {
+    if node_token::has_node_token_metadata(&token) {
         return Err(TokenError::NodeToken);
     }
     if !request.secret.is_empty() && request.secret != token.name {
@@ -177,7 +177,7 @@ pub fn clone(
     if original.members.contains_key("Type") {
         return Err(TokenError::LegacyClone);
     }
-    if node_token::is_marked(&original) {
+    if node_token::has_node_token_metadata(&original) {
         return Err(TokenError::NodeToken);
     }
     let mut token = Record { id: uuid(), name: uuid(), create_index: 0, modify_index: 0, ..original };

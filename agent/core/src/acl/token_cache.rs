@@ -1,4 +1,4 @@
-//! A cache of tokens that another agent resolves. A server resolves tokens for a client agent, and the primary
+//! A cache for tokens that are resolved by another agent. A server resolves tokens for a client agent, and the primary
 //! datacenter resolves them for a secondary datacenter.
 //!
 //! The cache decides when a token must be looked up again, and which permissions the token has while lookups fail. The
@@ -61,8 +61,8 @@ impl TokenCache {
         Some((lookup, now.saturating_since(at) < ttl))
     }
 
-    /// Stores a lookup result and returns the result that applies. With `extend-cache`, a failed lookup renews the
-    /// cached entry.
+    /// Stores a lookup result, and returns the result that the caller must use. If the lookup got no response and the
+    /// down policy is `extend-cache`, this method renews the token's cached entry and returns that entry instead.
     pub fn record_lookup(&mut self, now: Instant, secret: &str, mut lookup: Lookup) -> Lookup {
         let key = secret.as_bytes();
         if lookup == Lookup::Unreachable && self.down_policy == DownPolicy::ExtendCache {
@@ -77,12 +77,12 @@ impl TokenCache {
         lookup
     }
 
-    /// Removes a token's cached permissions, so that its next use asks a server.
+    /// Removes a token's cached permissions, so that the token is looked up on a server the next time it is used.
     pub fn evict(&mut self, secret: &str) {
         self.found.evict(secret.as_bytes());
     }
 
-    /// The permissions that follow from a lookup; `None` for an unknown or expired token.
+    /// Returns the permissions for a lookup result, or `None` for an unknown or expired token.
     #[must_use]
     pub fn permissions(&self, lookup: Lookup, now_ms: UnixMs) -> Option<Arc<ResolvedToken>> {
         let default = match (lookup, self.down_policy) {
@@ -103,7 +103,7 @@ mod tests {
 
     const TTL: Duration = Duration::from_secs(30);
 
-    fn found_read_token() -> Lookup {
+    fn lookup_of_read_only_token() -> Lookup {
         let token = ResolvedToken::new(vec![Rule::all(Kind::Key, Grant::Read)], DefaultPolicy::Deny, "accessor");
         Lookup::Found(Arc::new(ResolvedToken { expires_ms: 100, ..token }))
     }
@@ -113,8 +113,8 @@ mod tests {
         let policies = [DownPolicy::ExtendCache, DownPolicy::Deny, DownPolicy::Allow];
         for (policy, expected) in policies.into_iter().zip([[true, false], [false, false], [true, true]]) {
             let (mut cache, start) = (TokenCache::new(TTL, policy, 1 << 20), Instant::default());
-            cache.record_lookup(start, "cached", found_read_token());
-            assert_eq!(cache.last_lookup(start + TTL, "cached"), Some((found_read_token(), false)));
+            cache.record_lookup(start, "cached", lookup_of_read_only_token());
+            assert_eq!(cache.last_lookup(start + TTL, "cached"), Some((lookup_of_read_only_token(), false)));
             let allowed = ["cached", "other"].map(|secret| {
                 let lookup = cache.record_lookup(start + TTL, secret, Lookup::Unreachable);
                 assert_eq!(
@@ -133,17 +133,17 @@ mod tests {
     #[test]
     fn deleted_and_expired_tokens_stay_invalid_during_an_outage() {
         let (mut cache, now) = (TokenCache::new(TTL, DownPolicy::ExtendCache, 64 << 10), Instant::default());
-        cache.record_lookup(now, "deleted", found_read_token());
+        cache.record_lookup(now, "deleted", lookup_of_read_only_token());
         cache.record_lookup(now, "deleted", Lookup::Unknown);
         assert_eq!(cache.record_lookup(now, "deleted", Lookup::Unreachable), Lookup::Unreachable);
-        assert_eq!(cache.permissions(found_read_token(), 100), None);
+        assert_eq!(cache.permissions(lookup_of_read_only_token(), 100), None);
     }
 
     #[test]
-    fn invalid_secrets_evict_no_valid_token() {
+    fn invalid_secrets_do_not_evict_valid_tokens() {
         let (mut cache, now) = (TokenCache::new(TTL, DownPolicy::ExtendCache, 64 << 10), Instant::default());
-        cache.record_lookup(now, "valid", found_read_token());
+        cache.record_lookup(now, "valid", lookup_of_read_only_token());
         (0..5_000).for_each(|number| drop(cache.record_lookup(now, &number.to_string(), Lookup::Unreachable)));
-        assert_eq!(cache.last_lookup(now, "valid"), Some((found_read_token(), true)));
+        assert_eq!(cache.last_lookup(now, "valid"), Some((lookup_of_read_only_token(), true)));
     }
 }

@@ -1,7 +1,9 @@
-//! The alert source for health checks: one subject for each check in the catalog.
+//! The alert source for health checks. Each check in the catalog is one subject, which is the unit that an alert is
+//! raised for.
 //!
-//! An unreachable node raises one alert. The node's `serfHealth` check represents all selected checks of the node,
-//! which are silenced because their results are stale. Maintenance mode silences the checks of a node or a service.
+//! An unreachable node raises only one alert, through its `serfHealth` check. That check represents all selected checks
+//! of the node. The node's other checks are silenced, because their results are stale. Maintenance mode silences the
+//! checks of a node or a service.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -113,8 +115,9 @@ impl CheckSource {
         }
     }
 
-    /// Returns the condition of an unreachable node. The node is failing if the filter would select any of its checks
-    /// in the critical state. Appends the services of those checks to `output`.
+    /// Returns the condition of an unreachable node. Applies the filter to each of the node's checks as if the check
+    /// were critical. The node is failing if a check matches and is not in maintenance mode. Appends the services of
+    /// those checks to `output`.
     fn unreachable_node_condition(&self, state: &State, node: &str, output: &mut String) -> Condition {
         let is_selected = |check: &&Check| {
             !is_maintenance(&check.id)

@@ -1,8 +1,9 @@
-//! Records which servers declare which notifiers, and deletes the state of a notifier that no server declares.
+//! Records the notifiers that each server declares, and deletes a notifier's state once no server declares that
+//! notifier.
 //!
-//! The leader's own configuration cannot show which notifiers are unused, because the servers' configurations differ
-//! during a rolling change. Each server therefore writes the names of its `notify` blocks to one document when the
-//! names change. A server that is down keeps its entry.
+//! The leader cannot tell from its own configuration which notifiers are unused, because the servers' configurations
+//! differ during a rolling change. Each server therefore writes the names of its `notify` blocks to a shared document
+//! whenever the names change. A server's entry stays in the document while the server is down.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -49,7 +50,7 @@ fn declarations_write_op(content: &Content<ServerDeclarations>, index: Index) ->
     }
 }
 
-/// The names of the servers that declare each notifier.
+/// Returns a map from each notifier to the names of the servers that declare it.
 pub(crate) fn servers_by_notifier(state: &State) -> BTreeMap<String, Vec<String>> {
     let mut found: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for Content { known: ServerDeclaration { node, notifiers }, .. } in
@@ -79,10 +80,11 @@ pub fn declare_notifiers_op(state: &State, id: &str, node: &str, notifiers: BTre
     Some(declarations_write_op(&content, index))
 }
 
-/// The alert documents after a restore of `saved` over `live`.
+/// Returns the alert documents to store when the backup `saved` is restored over the running cluster's state `live`.
 ///
-/// A notifier that has state in the running cluster keeps that state, because its receiver has seen that cluster's
-/// messages. Any other notifier continues from the backup, as it would on a replacement cluster.
+/// A notifier that has state in the running cluster keeps that state, because the notifier's receiver has already seen
+/// the running cluster's messages. Any other notifier takes its state from the backup, as it would on a replacement
+/// cluster.
 pub(crate) fn alert_documents_after_restore(saved: &State, live: &State) -> Vec<Arc<Document>> {
     let mut documents = live.document_list(Collection::Alert).value;
     for name in Queue::notifier_names(saved).difference(&Queue::notifier_names(live)) {
@@ -97,7 +99,8 @@ pub(crate) fn alert_documents_after_restore(saved: &State, live: &State) -> Vec<
 /// The leader's state machine that deletes the state of unused notifiers.
 #[derive(Default)]
 pub struct UnusedNotifierCleanup {
-    /// When each recorded server was first found missing from Raft.
+    /// The servers that have left Raft but are still in the declarations document. Each value is the time when the
+    /// server's absence was first noticed.
     departed: BTreeMap<String, Instant>,
 }
 

@@ -1,5 +1,5 @@
-//! Sends the messages of a queue one at a time, and retries the oldest message until the receiver accepts it or
-//! rejects it for good.
+//! Sends the messages of a queue one at a time, and retries the oldest message until the receiver accepts it or rejects
+//! it permanently.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,11 +10,12 @@ use crate::backoff::Backoff;
 use crate::plugin::notification::{DeliveryError, Notification, Retry};
 use crate::state::tables::{Document, DocumentOp};
 
-/// The longest backoff during about the first hour of an outage.
+/// The maximum backoff during roughly the first hour of an outage.
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
 
-/// The number of failed attempts after which [`LONG_OUTAGE_BACKOFF`] applies. The longer backoff saves metered traffic.
-const LONG_OUTAGE_ATTEMPTS: u32 = 65;
+/// The number of failed attempts after which [`LONG_OUTAGE_BACKOFF`] applies. The longer backoff reduces traffic on
+/// metered connections.
+const LONG_OUTAGE_THRESHOLD_ATTEMPTS: u32 = 65;
 const LONG_OUTAGE_BACKOFF: Duration = Duration::from_secs(300);
 
 #[derive(Default)]
@@ -23,7 +24,7 @@ enum Phase {
     Ready,
     Sending(Arc<Document>),
     Backoff(Instant),
-    /// The receiver has accepted or rejected the message, which may still be in the queue.
+    /// The receiver has accepted or rejected the message. The message may still be in the queue.
     Done(Arc<Document>),
 }
 
@@ -33,7 +34,7 @@ pub struct Delivery {
     phase: Phase,
     failed_attempts: u32,
     last_error: String,
-    /// Why the last message was dropped. It is kept while the queue is empty, so that an operator sees it.
+    /// Why the last message was dropped. The reason is kept while the queue is empty, so that an operator can see it.
     rejection: String,
 }
 
@@ -71,7 +72,7 @@ impl Delivery {
             }
             Err(DeliveryError { message, retry }) => {
                 let backoff = match self.failed_attempts {
-                    LONG_OUTAGE_ATTEMPTS.. => LONG_OUTAGE_BACKOFF,
+                    LONG_OUTAGE_THRESHOLD_ATTEMPTS.. => LONG_OUTAGE_BACKOFF,
                     attempts => Backoff::new(Duration::from_secs(1), BACKOFF_MAX).delay_after_doublings(attempts),
                 };
                 self.phase = Phase::Backoff(now + backoff.max(retry.minimum_delay()));

@@ -1,12 +1,12 @@
 //! Alerts: decides when a notifier sends a message, and keeps the message until it is delivered.
 //!
-//! The leader runs one [`Notifier`] for each `notify` block. It has three stages:
+//! The leader runs one [`Notifier`] for each `notify` block. A notifier has three stages:
 //!
 //! 1. A source turns changes of the state into [`tracker::Observation`]s. [`checks`] is the source for health checks,
-//!    and [`sites`] for a hub's fleet. The later stages do not depend on the kind of source.
+//!    and [`sites`] is the source for a hub's fleet. The later stages do not depend on the kind of source.
 //! 2. The [`tracker`] applies the `for` delay and flap suppression, and decides which messages to add to the [`queue`].
-//! 3. [`delivery`] sends the oldest message, retries it, and then removes it from the queue. While the queue is empty,
-//!    [`repetition`] sends the open alerts again if the receiver needs that.
+//! 3. [`delivery`] sends the oldest message, retries it if necessary, and then removes it from the queue. While the
+//!    queue is empty, [`repetition`] sends the open alerts again, for receivers that require repeats.
 //!
 //! Open alerts and queued messages are replicated, and change together in one write. Timers are monotonic and exist
 //! only in the leader's memory: a clock step does not affect them, a flapping check causes no writes, and a new leader
@@ -32,7 +32,7 @@ use crate::state::tables::{DocumentOp, UnixMs};
 use checks::CheckSource;
 use delivery::Delivery;
 use queue::Queue;
-use repetition::{RepeatResult, Repetition};
+use repetition::{RepeatResult, RepeatSchedule};
 use settings::NotifierSettings;
 use sites::FleetSource;
 use status::Progress;
@@ -45,7 +45,7 @@ pub struct Notifier {
     fleet: FleetSource,
     tracker: Tracker,
     delivery: Delivery,
-    repetition: Repetition,
+    repetition: RepeatSchedule,
 }
 
 impl Notifier {
@@ -57,7 +57,7 @@ impl Notifier {
             fleet: FleetSource::new(datacenter, settings.sources, settings.policy.offline_after),
             tracker: Tracker::new(settings.policy, seed),
             delivery: Delivery::default(),
-            repetition: Repetition::default(),
+            repetition: RepeatSchedule::default(),
         }
     }
 
@@ -70,8 +70,8 @@ impl Notifier {
         self.repetition.restart();
     }
 
-    /// Replaces the sites of a hub. If the notifier watches sites, call this method before the first
-    /// [`Notifier::plan`].
+    /// Replaces the notifier's list of the hub's sites. If the notifier watches sites, call this method before the
+    /// first [`Notifier::plan`].
     pub fn set_sites(&mut self, sites: Vec<SiteState>) {
         self.fleet.set_sites(sites);
     }
@@ -82,7 +82,7 @@ impl Notifier {
     /// replicated state.
     pub fn plan(&mut self, now: Instant, wall_ms: UnixMs, state: &State) -> Vec<DocumentOp> {
         let queue = Queue::new(state, &self.name);
-        if self.tracker.read_alerts(now, &queue) {
+        if self.tracker.sync_open_alerts(now, &queue) {
             self.checks.rescan();
             self.fleet.rescan();
         }
@@ -128,7 +128,7 @@ impl Notifier {
         deadlines.into_iter().flatten().min()
     }
 
-    /// The part of the status that is not replicated.
+    /// Returns the part of the notifier's status that is not replicated.
     pub fn progress(&self) -> Progress {
         let errors = [self.delivery.last_error(), self.repetition.last_error()];
         Progress {

@@ -6,8 +6,8 @@
 //! | `alert/NAME/KEY` | An [`OpenAlert`] |
 //! | `message/NAME/SEQUENCE` | A [`QueuedMessage`] |
 //!
-//! Every `Batch` is a check-and-set on the `queue/NAME` document. A write by a former leader, or the retry of a write
-//! with an unknown outcome, therefore cannot queue a message twice. Messages are removed only from the front.
+//! Every `Batch` is a check-and-set on the `queue/NAME` document. A message therefore cannot be queued twice, even if a
+//! former leader writes, or a write with an unknown outcome is retried. Messages are removed only from the front.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,7 +22,8 @@ use crate::state::tables::{Collection, Document, DocumentOp, Documents, UnixMs};
 
 const HEADER_PREFIX: &str = "queue/";
 
-/// An alert that has not ended: its failure message is queued or delivered, but its recovery message is not queued yet.
+/// An alert that has not ended: its failure message has been queued or delivered, but its recovery message has not been
+/// queued yet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct OpenAlert {
@@ -105,7 +106,7 @@ impl<'a> Queue<'a> {
         self.messages().next().map(|(_, document)| document)
     }
 
-    /// The keys of the open alerts that start with `prefix`.
+    /// Returns the keys of the open alerts, limited to keys that start with `prefix`.
     pub(super) fn alert_keys(&self, prefix: &str) -> impl Iterator<Item = &'a str> + use<'a> {
         let start = self.alert_id("").len();
         let documents = self.state.documents_with_id_prefix(Collection::Alert, self.alert_id(prefix));
@@ -178,8 +179,8 @@ impl<'a> Batch<'a> {
         self.length
     }
 
-    /// Whether another message fits into the batch. The write must also have capacity for that message's alert, the
-    /// queue header, and the removal of a delivered message.
+    /// Whether another message fits into the batch. The batch must also have space for 3 more operations: one for the
+    /// message's alert, one for the queue header, and one that removes a delivered message.
     pub(super) fn has_capacity(&self) -> bool {
         self.ops.len() + 4 <= OPS_MAX && self.text_bytes < TEXT_BYTES_MAX / 2
     }
@@ -196,8 +197,8 @@ impl<'a> Batch<'a> {
         self.length += 1;
     }
 
-    /// Returns the batch's operations, with `dropped` as the new count of dropped messages. The result is empty if the
-    /// batch has no message, unless `saves_count` is set.
+    /// Returns the batch's operations, which also store `dropped` as the new count of dropped messages. If the batch
+    /// has no message and `saves_count` is false, returns no operations.
     pub(super) fn finish(mut self, dropped: u64, saves_count: bool) -> Vec<DocumentOp> {
         if !self.ops.is_empty() || saves_count {
             self.header.known.dropped = dropped;

@@ -1,7 +1,8 @@
 //! Sends the open alerts again, for receivers that forget alerts when they restart.
 //!
-//! The schedule exists only in the leader's memory, so repeating writes nothing. The plugin states the interval in its
-//! reply. A new leader does not know the interval, and therefore starts with a round.
+//! A round sends every open alert once, in batches. The schedule of rounds exists only in the leader's memory, so
+//! repeats cause no Raft writes. The plugin's reply sets the interval between rounds. A new leader does not know the
+//! interval, and therefore starts a round at once.
 //!
 //! Alerts are repeated only while the queue is empty, and no message is sent during a repeat. A repeat therefore never
 //! contradicts a message.
@@ -15,25 +16,28 @@ use crate::Instant;
 use crate::backoff::Backoff;
 use crate::plugin::notification::{DeliveryError, RepeatedAlert, Retry};
 
-/// The maximum number of alerts in one run of the plugin, which must stay within the default CPU limit.
+/// The maximum number of alerts in one run of the plugin. The batch is small so that the run stays within the default
+/// CPU limit.
 pub(super) const BATCH_ALERTS_MAX: usize = 16;
 
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
 
-/// Replaces the interval until the plugin has stated one. The first round can fail because the plugin is still loading.
+/// The backoff between rounds while the plugin has not returned an interval yet. The first round can fail because the
+/// plugin is still loading.
 const BACKOFF: Backoff = Backoff::new(INTERVAL_MIN, Duration::from_secs(60));
 
-/// When a plugin that does not repeat alerts is asked again. It may have been updated in the meantime.
-const DECLINED_INTERVAL: Duration = Duration::from_secs(600);
+/// The delay before the next round if the plugin has declined to repeat alerts. The plugin is asked again because it
+/// may have been updated in the meantime.
+const RETRY_DELAY_AFTER_DECLINE: Duration = Duration::from_secs(600);
 
 /// The result of repeating a batch: the time until the next round, or `None` if the receiver needs no repeats.
 pub type RepeatResult = Result<Option<Duration>, DeliveryError>;
 
 /// The schedule on which one notifier repeats its open alerts.
 #[derive(Default)]
-pub(super) struct Repetition {
+pub(super) struct RepeatSchedule {
     interval: Option<Duration>,
-    /// When the next batch is due; `None` without open alerts, and after a reload.
+    /// When the next batch is due. `None` if there are no open alerts, or directly after a reload.
     due: Option<Instant>,
     /// The keys of the alerts that the current round has not sent yet.
     remaining: VecDeque<String>,
@@ -43,8 +47,8 @@ pub(super) struct Repetition {
     last_error: String,
 }
 
-impl Repetition {
-    /// Returns the batch to send now, if any. `is_idle` says that no message is queued or being sent.
+impl RepeatSchedule {
+    /// Returns the batch to send now, if any. `is_idle` must be true only if no message is queued or being sent.
     pub(super) fn start(
         &mut self,
         now: Instant,
@@ -57,7 +61,7 @@ impl Repetition {
             return None;
         }
         if queue.alert_keys("").next().is_none() {
-            *self = Repetition { interval: self.interval, ..Repetition::default() };
+            *self = RepeatSchedule { interval: self.interval, ..RepeatSchedule::default() };
             return None;
         }
         let due = *self.due.get_or_insert(now + self.interval.unwrap_or_default());
@@ -77,12 +81,12 @@ impl Repetition {
         Some(batch)
     }
 
-    /// Records the result of the batch in flight. A failed batch waits for the next round, so that it cannot block the
-    /// other batches.
+    /// Records the result of the batch in flight. A failed batch is not retried until the next round, so that it cannot
+    /// block the other batches.
     pub(super) fn finish(&mut self, now: Instant, result: RepeatResult) {
         self.is_sending = false;
         if self.due.is_none() {
-            // The batch was sent with the settings from before a reload.
+            // Ignore the result, because the settings were reloaded while the batch was in flight.
             return;
         }
         let retry = match result {
@@ -90,7 +94,7 @@ impl Repetition {
                 if interval.is_none() {
                     self.remaining.clear();
                 }
-                self.interval = Some(interval.unwrap_or(DECLINED_INTERVAL).max(INTERVAL_MIN));
+                self.interval = Some(interval.unwrap_or(RETRY_DELAY_AFTER_DECLINE).max(INTERVAL_MIN));
                 self.last_error.clear();
                 None
             }
@@ -110,7 +114,7 @@ impl Repetition {
 
     /// Starts a new round at once, because the receiver or the interval may have changed.
     pub(super) fn restart(&mut self) {
-        *self = Repetition { is_sending: self.is_sending, ..Repetition::default() };
+        *self = RepeatSchedule { is_sending: self.is_sending, ..RepeatSchedule::default() };
     }
 
     pub(super) fn is_sending(&self) -> bool {

@@ -12,8 +12,8 @@ use crate::plugin::tls::PluginTls;
 use crate::secret::HIDDEN;
 use crate::state::tables::Check;
 
-/// The minimum length of a config value that is always redacted. Shorter values occur in ordinary words, so they are
-/// redacted only if their key marks them as credentials.
+/// Config values of at least this length are always redacted. Shorter values may also occur in ordinary words, so they
+/// are redacted only if their key indicates a credential.
 const REDACTED_VALUE_BYTES_MIN: usize = 6;
 
 /// The notifiers of one server, by name.
@@ -55,7 +55,8 @@ pub struct Sources {
     pub unhealthy_sites: bool,
     /// Whether to watch for rollouts that fail.
     pub rollouts: bool,
-    /// The monthly traffic above which a site raises an alert, if the notifier watches traffic.
+    /// The monthly traffic budget of each site. A site that exceeds it raises an alert. `None` if the notifier does not
+    /// watch traffic.
     pub traffic_budget_bytes: Option<u64>,
 }
 
@@ -80,7 +81,8 @@ pub enum InvalidSources {
     /// The list is empty or has an unknown name.
     #[error("sources must list one or more of {}", SOURCE_NAMES.join(", "))]
     Names,
-    /// Traffic is watched without a budget, or a budget is set but not watched.
+    /// The `site-traffic` source is listed without `traffic_budget_mb`, or `traffic_budget_mb` is set without that
+    /// source.
     #[error("the source \"site-traffic\" and traffic_budget_mb need each other: set both or neither")]
     TrafficBudget,
 }
@@ -89,7 +91,7 @@ impl Sources {
     /// Reads the `sources` and `traffic_budget_mb` settings.
     ///
     /// # Errors
-    /// See [`InvalidSources`].
+    /// The list is empty, has an unknown name, or is inconsistent with `traffic_budget_mb`. See [`InvalidSources`].
     pub fn parse(names: &[String], traffic_budget_mb: Option<u64>) -> Result<Sources, InvalidSources> {
         if names.is_empty() || names.iter().any(|name| !SOURCE_NAMES.contains(&name.as_str())) {
             return Err(InvalidSources::Names);
@@ -116,7 +118,7 @@ pub struct Policy {
     pub delay: Duration,
     /// How long an improvement must last before it is reported.
     pub flap_window: Duration,
-    /// The queue length at which the queue is full and accepts only recovery messages.
+    /// The capacity of the queue, in messages. A full queue still accepts recovery messages, but no other messages.
     pub queue_size: u64,
     /// How long a site must be disconnected before it counts as failing. This delay gives all sites time to reconnect
     /// after a hub server has restarted.
@@ -196,7 +198,7 @@ impl SecretConfig {
 
 fn collect_secrets_from_json<'a>(key: &str, value: &'a Value, secrets: &mut Vec<&'a str>) {
     match value {
-        // An operator needs these values to understand an error.
+        // Do not redact these values, because an operator needs them to understand an error.
         Value::String(_) if matches!(key, "address" | "format") || key.ends_with("_env") => {}
         Value::String(text) => collect_secrets(key, text, secrets),
         Value::Array(items) => items.iter().for_each(|item| collect_secrets_from_json(key, item, secrets)),
@@ -207,7 +209,8 @@ fn collect_secrets_from_json<'a>(key: &str, value: &'a Value, secrets: &mut Vec<
 
 fn collect_secrets<'a>(key: &str, text: &'a str, secrets: &mut Vec<&'a str>) {
     if let Some((_, rest)) = text.split_once("://") {
-        // A receiver may quote any part of the URL in its response.
+        // Treat each sufficiently long part of the URL's credentials and path as a secret, because a receiver may quote
+        // any part in its response.
         let (authority, path) = split_authority(rest);
         let credentials = authority.rsplit_once('@').map_or("", |(credentials, _)| credentials);
         let parts = credentials.split(':').chain(path.split(['/', '?', '&', '=', '#'])).chain([path]);

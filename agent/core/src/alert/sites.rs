@@ -1,7 +1,7 @@
 //! The alert sources of a hub: offline sites, unhealthy sites, traffic and rollouts.
 //!
-//! Each pass over the sites lists the subjects that are failing or silenced. Every other subject is clear, including
-//! an open alert of an earlier leader or version that no rule claims.
+//! Each pass over the sites lists the subjects that are failing or silenced. Every other subject is treated as clear.
+//! An open alert from an earlier leader or version is therefore resolved if no source reports its subject.
 //!
 //! ```text
 //! offline.rs    one alert for each offline site
@@ -35,19 +35,19 @@ use crate::token_bucket::Rate;
 use offline::OfflineSites;
 use unhealthy::UnhealthySites;
 
-/// The rate limit on one source's new alerts for individual sites.
+/// The rate limit on new alerts for individual sites. Each source has its own limit.
 const INDIVIDUAL_ALERT_RATE: Rate = Rate { per_second: 1.0 / 30.0, burst: INDIVIDUAL_ALERTS_MAX as f64 };
 
-/// The maximum number of sites that fail together and still get individual alerts.
+/// The maximum number of sites that can fail at the same time and still get individual alerts.
 const INDIVIDUAL_ALERTS_MAX: usize = 20;
 
-/// How often the sites of a small group are considered for individual alerts.
+/// How often to check whether the sites in a small group can get individual alerts instead.
 const GROUP_SPLIT_INTERVAL: Duration = Duration::from_secs(30);
 
 const FAILING: Condition = Condition::Failing(Severity::Critical);
 
-/// The remark for an alert whose site or source is gone.
-const UNMONITORED: &str = "no longer monitored";
+/// The remark for an alert that ends because its site or source was removed.
+const UNMONITORED_REMARK: &str = "no longer monitored";
 
 fn critical_check(id: &str, service: &str, output: String) -> AffectedCheck {
     let (id, service, status) = (id.to_owned(), service.to_owned(), "critical".to_owned());
@@ -55,13 +55,14 @@ fn critical_check(id: &str, service: &str, output: String) -> AffectedCheck {
 }
 
 /// The inputs and the results of one pass over the sites.
-struct Pass<'a> {
+struct SiteScan<'a> {
     now: Instant,
     datacenter: &'a str,
     queue: Queue<'a>,
-    /// Whether the sites may still be reconnecting after a leader change, so that groups may be incomplete.
+    /// Whether the sites may still be reconnecting after a leader change. If so, groups may be incomplete.
     is_starting: bool,
-    /// Whether all servers know the alerts of version 0.8. An older leader would resolve them.
+    /// Whether all servers support the alert types that were added in version 0.8. A leader that runs an older version
+    /// would resolve alerts of these types.
     is_upgraded: bool,
     /// The subjects that the sources have reported, by key.
     found: BTreeMap<String, Observation>,
@@ -69,27 +70,27 @@ struct Pass<'a> {
     timers: Vec<Instant>,
 }
 
-impl<'a> Pass<'a> {
-    /// Returns a failing subject of `source`. Receivers such as Alertmanager identify an alert by its labels, so no two
-    /// subjects may have the same labels.
+impl<'a> SiteScan<'a> {
+    /// Builds the observation for a failing subject of `source`. Receivers such as Alertmanager identify an alert by
+    /// its labels, so no two subjects may have the same labels.
     fn failure(&self, source: &str, subject: String, labels: &[(&str, &str)]) -> Observation {
         let common = [("datacenter", self.datacenter), ("source", source)];
         let labels = common.iter().chain(labels).map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
         Observation { condition: FAILING, subject, remark: None, labels: labels.collect(), checks: Vec::new() }
     }
 
-    /// The keys of the open alerts that start with `prefix`.
-    fn open_keys(&self, prefix: &'static str) -> impl Iterator<Item = &'a str> + use<'a> {
+    /// Returns the keys of the open alerts, limited to keys that start with `prefix`.
+    fn open_alert_keys(&self, prefix: &'static str) -> impl Iterator<Item = &'a str> + use<'a> {
         self.queue.alert_keys(prefix)
     }
 
-    /// Keeps an alert as it is, unless its subject is reported as failing.
+    /// Leaves an alert unchanged, unless this pass reports the alert's subject as failing.
     fn silence(&mut self, key: &str) {
         let silenced = || Observation { condition: Condition::Silenced, ..Observation::removed() };
         self.found.entry(key.to_owned()).or_insert_with(silenced);
     }
 
-    /// Ends an alert, unless its subject is reported as failing or silenced.
+    /// Ends an alert, unless this pass reports the alert's subject as failing or silenced.
     fn resolve(&mut self, key: &str, remark: Option<&'static str>) {
         self.found.entry(key.to_owned()).or_insert_with(|| Observation { remark, ..Observation::removed() });
     }
@@ -104,9 +105,9 @@ pub struct FleetSource {
     sites: Vec<SiteState>,
     offline: OfflineSites,
     unhealthy: UnhealthySites,
-    /// The subjects of the last pass that were failing or silenced.
+    /// The keys of the subjects that were failing or silenced in the last pass.
     active: BTreeSet<String>,
-    /// The index of the rollout documents at the last pass, and the value of [`Pass::is_upgraded`].
+    /// The index of the rollout documents and the value of [`SiteScan::is_upgraded`], both as of the last pass.
     known: (Index, bool),
     started: Option<Instant>,
     /// When the next pass is due.
@@ -162,13 +163,13 @@ impl FleetSource {
         queue: &Queue<'_>,
         mut report: impl FnMut(String, Observation),
     ) {
-        self.unhealthy.count_opened_alerts(now, queue);
+        self.unhealthy.charge_opened_alerts_to_rate_limits(now, queue);
         let current = (state.documents_change_index(Collection::Rollout), state.level() >= SAFE_ROLLOUTS);
         if std::mem::replace(&mut self.known, current) == current && self.due.is_none_or(|due| now < due) {
             return;
         }
         let start_ends = *self.started.get_or_insert(now) + self.offline_after;
-        let mut pass = Pass {
+        let mut pass = SiteScan {
             now,
             datacenter: &self.datacenter,
             queue: *queue,

@@ -17,7 +17,7 @@ pub struct Progress {
     pub failed_attempts: u32,
     /// The error of the last delivery attempt; empty if the attempt succeeded.
     pub last_error: String,
-    /// The dropped messages that the replicated count does not include yet.
+    /// The number of dropped messages that the replicated count does not include yet.
     pub unsaved_drops: u64,
 }
 
@@ -33,7 +33,7 @@ pub struct NotifierStatus {
     pub servers: Vec<String>,
     /// The number of queued messages.
     pub queued: u64,
-    /// Whether new failures wait because the queue is full.
+    /// Whether the queue is full, so that new failure messages must wait.
     pub is_full: bool,
     /// When the oldest message was queued.
     pub oldest_queued_at_ms: Option<UnixMs>,

@@ -157,7 +157,7 @@ impl NotifierHarness {
 }
 
 #[test]
-fn a_failure_is_reported_after_the_delay_and_its_recovery_after_the_flap_window() {
+fn failure_messages_wait_for_the_delay_and_recovery_messages_for_the_flap_window() {
     let mut world = NotifierHarness::with_default_settings();
     let started_ms = world.wall_ms;
     world.set_service_status("web", Critical);
@@ -271,7 +271,7 @@ fn an_alert_ends_when_its_check_is_deregistered_or_deselected() {
 }
 
 #[test]
-fn messages_queued_during_an_outage_are_sent_in_order_by_a_new_leader() {
+fn a_new_leader_delivers_queued_messages_in_order_after_an_outage() {
     let mut world = NotifierHarness::new("", 0, 1000);
     world.is_online = false;
     world.set_service_status("web", Critical);
@@ -322,7 +322,7 @@ fn a_full_queue_drops_brief_failures_but_still_reports_a_later_recovery() {
 }
 
 #[test]
-fn a_clock_step_does_not_change_the_timing_or_order_of_messages() {
+fn a_wall_clock_jump_does_not_change_the_timing_or_order_of_messages() {
     let mut world = NotifierHarness::with_default_settings();
     world.set_service_status("web", Critical);
     world.wall_ms += 86_400_000;
@@ -369,7 +369,8 @@ fn only_the_changed_check_is_evaluated_again() {
     assert_eq!(count(&trial.state), 1);
 }
 
-/// The source compares persistent maps, which skips shared subtrees. A missed change would be a missed alert.
+/// The source finds changes by comparing persistent maps, and the comparison skips shared subtrees. If it missed a
+/// change, an alert would be lost.
 #[test]
 fn no_change_is_missed_while_a_large_catalog_grows_and_shrinks() {
     let (mut trial, mut random) = (StateHarness::new(), SplitMix64::new(1));
@@ -426,7 +427,7 @@ fn notifier_state_is_deleted_only_when_no_server_declares_the_notifier() {
 }
 
 #[test]
-fn a_restore_uses_the_alerts_in_the_snapshot_only_if_the_cluster_has_no_alert_state() {
+fn a_restore_takes_alerts_from_the_snapshot_only_if_the_cluster_has_no_alert_state() {
     let mut world = harness_with_declared_notifier();
     let saved = world.trial.state.clone();
     world.is_online = true;
@@ -444,7 +445,7 @@ fn any_status() -> impl Strategy<Value = Status> {
     prop_oneof![Just(Passing), Just(Warning), Just(Critical)]
 }
 
-/// Returns the status that a receiver infers from the messages about each check. Panics if the messages are
+/// Returns each check's status, as a receiver would infer it from the messages. Panics if the messages are
 /// inconsistent.
 fn inferred_statuses(received: &[Notification]) -> BTreeMap<&str, &str> {
     let mut open: BTreeMap<&str, &Notification> = BTreeMap::new();

@@ -1,12 +1,13 @@
-//! Decides when a change in the condition of an alert's subject is reported in a message.
+//! Decides when to send a message about a change in a subject's condition. A subject is the thing that an alert
+//! monitors.
 //!
 //! A worse condition is reported after [`Policy::delay`]. A better condition is reported only after it has stayed the
-//! same for [`Policy::flap_window`]. While a subject keeps changing within the window, its reported condition can
-//! therefore only get worse, which takes at most 2 messages. Reporting the final condition takes at most 1 more
-//! message.
+//! same for [`Policy::flap_window`]. While a subject is flapping, its reported condition can therefore only get worse,
+//! so at most 2 messages are sent. Once the subject is stable, at most 1 more message reports the final condition.
 //!
-//! A full queue accepts only recovery messages, so that every reported failure has an end. Other messages wait in the
-//! tracker. A failure that ends while its message is waiting is counted as dropped.
+//! A full queue accepts only recovery messages, so that every reported failure is followed by a recovery message. Other
+//! messages wait in the tracker. If a failure ends while its message is still waiting, the message is counted as
+//! dropped.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,7 +20,8 @@ use crate::split_mix::SplitMix64;
 use crate::state::document::Content;
 use crate::state::tables::{DocumentOp, Documents, UnixMs};
 
-/// How long the count of dropped messages may stay unsaved. This bounds the writes that a full queue causes.
+/// How long the count of dropped messages may stay unsaved. The delay limits how often the count is written while the
+/// queue is full.
 const DROP_COUNT_SAVE_DELAY: Duration = Duration::from_secs(60);
 
 /// The condition of an alert's subject.
@@ -33,14 +35,14 @@ pub enum Condition {
     Silenced,
 }
 
-/// A source's report about one subject. The source bounds the size of all strings.
+/// The state of one subject, as reported by an alert source. The source limits the size of all strings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Observation {
     /// The current condition.
     pub condition: Condition,
     /// The description of the subject for the title of a message.
     pub subject: String,
-    /// The explanation for a condition that became clear without a recovery of the subject.
+    /// Why the condition became `Clear` although the subject did not recover, for example "deregistered".
     pub remark: Option<&'static str>,
     /// The labels that identify the subject for the receiver.
     pub labels: BTreeMap<String, String>,
@@ -63,7 +65,7 @@ struct Entry {
     changed_at: Instant,
     /// When the subject started to fail, with any severity.
     failing_since: Instant,
-    /// The severity of the open alert.
+    /// The severity of the subject's open alert; `None` if no alert is open.
     reported: Option<Severity>,
     /// When the next message is due.
     due: Option<Instant>,
@@ -91,8 +93,8 @@ impl Entry {
     }
 }
 
-/// The message timers of one notifier. Subjects are identified by keys of at most 256 bytes that start with the
-/// source's name.
+/// The message timers of one notifier. Each subject is identified by a key of at most 256 bytes. The key starts with
+/// the name of the alert source.
 pub struct Tracker {
     policy: Policy,
     random: SplitMix64,
@@ -134,9 +136,10 @@ impl Tracker {
         }
     }
 
-    /// Reads the changes of the open alerts. Returns true if an alert has an unknown subject, as after an election.
-    /// The sources must then report all their subjects again; a subject that no source reports counts as removed.
-    pub fn read_alerts(&mut self, now: Instant, queue: &Queue<'_>) -> bool {
+    /// Updates the entries from the open alerts that have changed in `queue`. Returns true if an open alert has a
+    /// subject that the tracker does not know, for example after an election. The alert sources must then report all
+    /// their subjects again. A subject that no source reports counts as removed.
+    pub fn sync_open_alerts(&mut self, now: Instant, queue: &Queue<'_>) -> bool {
         let mut has_unknown = false;
         for key in queue.changed_alerts(&mut self.known) {
             let reported = queue.alert(&key).map(|alert| alert.known.severity);
@@ -168,7 +171,8 @@ impl Tracker {
         });
     }
 
-    /// Returns the write that queues the messages that are due, or as many as fit into one write.
+    /// Returns the operations that add the due messages to the queue, limited to as many messages as fit into one
+    /// write.
     pub fn plan(&mut self, now: Instant, wall_ms: UnixMs, queue: &Queue<'_>) -> Vec<DocumentOp> {
         let mut batch = Batch::new(*queue);
         self.is_full = batch.length() >= self.policy.queue_size;
@@ -178,7 +182,7 @@ impl Tracker {
             if !batch.has_capacity() || entry.is_failing() && batch.length() >= self.policy.queue_size {
                 break;
             }
-            let (alert, notification) = message(entry, queue.alert(key), (now, wall_ms), &mut self.random);
+            let (alert, notification) = build_due_message(entry, queue.alert(key), (now, wall_ms), &mut self.random);
             batch.push(key, &alert, &QueuedMessage { queued_at_ms: wall_ms, notification });
         }
         batch.finish(self.saved_drops + self.unsaved_drops, self.save_drops_at.is_some_and(|at| at <= now))
@@ -190,7 +194,8 @@ impl Tracker {
         failure.into_iter().chain(self.recoveries.first()).map(|(due, _)| *due).chain(self.save_drops_at).min()
     }
 
-    /// Counts a message that the receiver has rejected. The next write, which removes the message, saves the count.
+    /// Counts a message that the receiver has rejected. The count is saved by the next write, which also removes the
+    /// message from the queue.
     pub fn count_rejection(&mut self, now: Instant) {
         self.unsaved_drops += 1;
         self.save_drops_at = Some(now);
@@ -210,7 +215,7 @@ impl Tracker {
         self.unsaved_drops
     }
 
-    /// Changes an entry, and updates the due time indexes to match.
+    /// Changes an entry, and updates the indexes that order the entries by due time.
     fn update(&mut self, now: Instant, key: String, change: impl FnOnce(&mut Entry)) {
         let mut entry = self.entries.remove(&key).unwrap_or_else(|| Entry::new(now));
         if let Some(due) = entry.due {
@@ -239,7 +244,7 @@ fn failure_heading(severity: Severity) -> &'static str {
 }
 
 /// Returns the message that is due for `entry`, and the state of the alert after that message.
-fn message(
+fn build_due_message(
     entry: &Entry,
     open: Option<Content<OpenAlert>>,
     (now, wall_ms): (Instant, UnixMs),
@@ -271,7 +276,8 @@ fn message(
         title: format!("{heading}: {}{remark}", alert.subject),
         labels: alert.labels.clone(),
         started_at_ms: alert.started_at_ms,
-        // The clock may have been set back, or the alert may have been opened by another leader.
+        // Never report a time before the start of the alert. The clock may have been set back, or another leader may
+        // have opened the alert.
         occurred_at_ms: wall_time(entry.changed_at).max(alert.started_at_ms),
         checks: checks.clone(),
     };

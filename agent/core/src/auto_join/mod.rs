@@ -1,6 +1,7 @@
 //! Auto-join: `retry_join` entries such as `provider=k8s label_selector="app=lictor"`, in the syntax of go-discover.
 //!
-//! The entries of unsupported providers contain credentials, so errors never include the value of an unknown argument.
+//! Errors never include the value of an unknown argument, because entries for unsupported providers contain
+//! credentials.
 
 pub mod pods;
 
@@ -78,7 +79,7 @@ pub enum ArgumentError {
     /// The entry is not a list of pairs.
     #[error("expected key=value pairs; put a value that contains spaces in double quotes")]
     Syntax,
-    /// The quotation marks of a value are wrong.
+    /// A value is not quoted correctly.
     #[error("the value of {key} is not quoted correctly")]
     Quoting { key: String },
     /// An argument is repeated.
@@ -239,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_name_the_argument_but_not_its_value() {
+    fn an_error_contains_the_name_of_the_argument_but_not_its_value() {
         for (entry, expected) in [
             ("provider=aws secret_access_key=hunter2", "provider=aws is not supported"),
             ("provider=k8s token=hunter2", "unknown argument \"token\""),

@@ -11,8 +11,8 @@ use super::identity::{Name, Principal};
 use crate::acl::rights::Permissions;
 use crate::acl::{Access, Resource};
 
-/// The URI that marks certificates from `auto_encrypt`. Such a certificate cannot authorize its own renewal, because it
-/// would then outlive the ACL token.
+/// The URI that marks certificates from `auto_encrypt`. Such a certificate cannot authorize its own renewal, because
+/// the agent could then keep renewing it after its ACL token has become invalid.
 pub const AUTO_ENCRYPT_URI: &str = "lictor:auto-encrypt";
 
 /// Why an agent may not get the certificate that it requested.
@@ -74,14 +74,15 @@ impl IssuingPolicy<'_> {
     /// Checks the requested role and names. Call this method before an invitation is redeemed.
     ///
     /// # Errors
-    /// The agent may not have the role or one of the names.
+    /// The agent is not allowed to have the requested role or one of the requested names.
     pub fn check_applicant<'a>(
         &self,
         Applicant { node, is_server, has_invitation, https }: Applicant<'_>,
         server_names: impl IntoIterator<Item = &'a str>,
     ) -> Result<(), EligibilityError> {
         check_node_name(node)?;
-        // Servers renew their certificates themselves.
+        // Always require an invitation from a server. A server never sends a certificate request for a renewal, because
+        // it renews its own certificate.
         if is_server && !has_invitation {
             return Err(EligibilityError::ServerNeedsInvitation);
         }
@@ -103,8 +104,8 @@ impl IssuingPolicy<'_> {
         {
             return Err(EligibilityError::OtherOwner(node.to_owned()));
         }
-        // Certificates from 0.6 lack `AUTO_ENCRYPT_URI`. A server with a `cert_file` invites no agents, so it treats
-        // every client certificate as one from `auto_encrypt`.
+        // Certificates from lictor 0.6 lack `AUTO_ENCRYPT_URI`, even if they came from `auto_encrypt`. A server with a
+        // `cert_file` issues no invitations, so it assumes that every client certificate came from `auto_encrypt`.
         Ok(!self.has_certificate_file && !certificate_names.iter().any(|name| name == AUTO_ENCRYPT_URI))
     }
 

@@ -13,8 +13,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 pub use datacenters::{
-    AdmissionError, DatacenterApplicant, DatacenterCa, admit_datacenter, follow_datacenter_ca, trust_datacenter,
-    trust_inviting_datacenter,
+    AdmissionError, DatacenterApplicant, DatacenterCa, admit_datacenter, replace_datacenter_ca_op, trust_datacenter_op,
+    trust_inviting_datacenter_op,
 };
 pub use names::{AlternativeNames, NameError, check_node_name};
 
@@ -80,7 +80,7 @@ pub enum Refusal {
         /// Whether the invitation is for a server.
         server: bool,
     },
-    /// An agent presented a datacenter's invitation, or vice versa.
+    /// An agent presented an invitation for a datacenter, or a datacenter presented an invitation for an agent.
     Guest {
         /// Whether the invitation is for a datacenter.
         site: bool,
@@ -208,7 +208,7 @@ impl State {
         self.hubs().next().is_some() || self.may_be_dialed_over_wan(now_ms)
     }
 
-    /// Whether there are remote clusters other than hubs, which never dial their sites.
+    /// Whether a remote cluster may dial this datacenter. Hubs do not count, because a hub never dials its sites.
     pub fn may_be_dialed_over_wan(&self, now_ms: UnixMs) -> bool {
         let is_for_site = |document: &Arc<Document>| {
             Content::<StoredInvitation>::parse(&document.text)
@@ -235,14 +235,14 @@ pub(super) fn encode_content<T: Serialize>(content: &Content<T>) -> Arc<str> {
 }
 
 /// Returns the operation that stores the CA, unless a CA already exists.
-pub fn store_initial_ca(authority: AgentCa) -> DocumentOp {
+pub fn store_initial_ca_op(authority: AgentCa) -> DocumentOp {
     let document =
         Document::new(Collection::Authority, SIGNING_CA_DOCUMENT_ID, encode_content(&Content::new(authority)));
     DocumentOp::Put { document: Box::new(document), cas: Some(0) }
 }
 
 /// Deletes the CA of another datacenter.
-pub(crate) fn distrust_datacenter(datacenter: &str) -> DocumentOp {
+pub(crate) fn distrust_datacenter_op(datacenter: &str) -> DocumentOp {
     DocumentOp::Delete {
         collection: Collection::Authority,
         id: format!("{DATACENTER_CA_ID_PREFIX}{datacenter}"),

@@ -1,7 +1,7 @@
 //! Certificate identities and their permissions on the RPC port.
 //!
-//! A [`Principal`] is derived from the names in a certificate that TLS has verified. [`is_rpc_authorized`] is the complete permission
-//! table. ACL tokens restrict requests further and are checked separately.
+//! A [`Principal`] is derived from the names in a certificate that TLS has verified. [`is_rpc_authorized`] is the
+//! complete permission table. ACL tokens restrict requests further and are checked separately.
 
 use std::fmt;
 
@@ -77,9 +77,9 @@ impl fmt::Display for Principal {
 impl Principal {
     /// Returns the identity of a certificate with these names under the DNS domain `domain`.
     ///
-    /// If the certificate names several datacenters, or both a server and a client, the identity with the highest rank
-    /// in `our_datacenter` is used. If it names several nodes, the first node is used, so that extra names add no
-    /// permissions.
+    /// If the certificate names several datacenters, or both a server and a client, the highest-ranking identity is
+    /// used: members of `our_datacenter` rank first, and servers rank above clients. If the certificate names several
+    /// nodes, the first node is used, so that extra names add no permissions.
     pub fn of<'a>(names: impl IntoIterator<Item = Name<'a>>, domain: &str, our_datacenter: &str) -> Principal {
         let mut found = Principal::Anonymous;
         for name in names {
@@ -145,7 +145,8 @@ impl Principal {
     }
 }
 
-/// Whether `who` is authorized for an operation on a server in `our_datacenter` that requires certificates.
+/// Whether `who` is authorized for the operation `asks`. The rules apply to a server that is in `our_datacenter` and
+/// requires certificates.
 pub fn is_rpc_authorized(who: &Principal, asks: RpcOperation<'_>, our_datacenter: &str) -> bool {
     match (who, asks) {
         (Principal::Anonymous, RpcOperation::Query | RpcOperation::Records { .. } | RpcOperation::Raft) => false,
@@ -162,8 +163,8 @@ pub fn is_rpc_authorized(who: &Principal, asks: RpcOperation<'_>, our_datacenter
     }
 }
 
-/// Whether a certificate was issued to a client agent or a mesh service. Obtaining such a certificate takes few
-/// permissions, so it is never accepted as a server certificate, even without `verify_server_hostname`.
+/// Whether a certificate was issued to a client agent or a mesh service. Few permissions are needed to obtain such a
+/// certificate, so it is never accepted as a server certificate, even without `verify_server_hostname`.
 pub fn is_client_or_mesh_certificate<'a>(names: impl IntoIterator<Item = Name<'a>>) -> bool {
     names.into_iter().any(|name| {
         let Name::Uri(uri) = name else { return false };
@@ -181,7 +182,8 @@ fn principal_from_dns_name(name: &str, domain: &str) -> Option<Principal> {
     let (rest, datacenter) = below.rsplit_once('.')?;
     let (node, role) = rest.rsplit_once('.').map_or((None, rest), |(node, role)| (Some(node), role));
     match (node, role) {
-        // `*.dc1.consul` is valid for `server.dc1.consul`, but `*.service.consul` names no datacenter.
+        // A wildcard such as `*.dc1.consul` identifies a server, because it matches `server.dc1.consul`. A wildcard
+        // such as `*.service.consul` does not, because `service` is a lookup label and not a datacenter.
         (None, "*") if !LOOKUP_LABELS.iter().any(|label| eq_ignoring_case(label, datacenter)) => {
             principal_for_role("server", datacenter, None)
         }

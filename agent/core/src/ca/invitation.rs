@@ -14,15 +14,15 @@ use crate::digest::Digest;
 /// The prefix of every invitation.
 pub const PREFIX: &str = "lictor-invitation:";
 
-/// The newest format version, which is stored in the first byte after the prefix. Format 2 appends `is_site` and
-/// `addresses`. Format 2 is written only if one of those fields is set, because lictor 0.6 reads only format 1.
-/// [`Membership`] follows the fields of either format, where older versions ignore it.
+/// The newest format version. An invitation stores its version in the first byte after the prefix. Format 2 appends the
+/// fields `is_site` and `addresses`. It is used only if one of those fields is set, because lictor 0.6 reads only
+/// format 1. In both formats, [`Membership`] is encoded after all other fields, so older lictor versions ignore it.
 const VERSION: u8 = 2;
 
 /// The maximum number of hub addresses.
 pub const ADDRESSES_MAX: usize = 8;
 
-/// The length in bytes of the checksum, a truncated digest that shows the line is intact.
+/// The length of the checksum, in bytes. The checksum is a truncated digest that detects a corrupted invitation.
 const CHECKSUM_BYTES: usize = 4;
 
 /// The maximum number of servers listed in an invitation. A new agent needs only one server that responds.
@@ -47,7 +47,8 @@ pub struct ServerEndpoint {
 }
 
 impl ServerEndpoint {
-    /// Returns the WAN address to dial, if the endpoint comes from an invitation for another datacenter.
+    /// Returns the WAN address to dial. The result is meaningful only if the endpoint comes from an invitation for
+    /// another datacenter.
     pub fn wan_address(&self) -> String {
         SocketAddr::new(self.address, self.gossip_port).to_string()
     }
@@ -108,7 +109,7 @@ pub enum SiteError {
 ///
 /// # Errors
 /// The datacenter cannot be a site of `hub`. The message names the setting to change.
-pub fn check_can_be_site_of(hub: &str, datacenter: &str, primary_datacenter: &str) -> Result<(), SiteError> {
+pub fn check_site_eligibility(hub: &str, datacenter: &str, primary_datacenter: &str) -> Result<(), SiteError> {
     if hub.eq_ignore_ascii_case(datacenter) {
         return Err(SiteError::SameName { hub: hub.to_owned() });
     }
@@ -121,7 +122,7 @@ pub fn check_can_be_site_of(hub: &str, datacenter: &str, primary_datacenter: &st
     }
 }
 
-/// What an invitation without `is_site` lets its holder become.
+/// The role that an invitation grants to its holder. Site invitations (`is_site`) do not use this type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Invitee {
     /// A client agent of the inviting datacenter.
@@ -132,7 +133,7 @@ pub enum Invitee {
     Datacenter,
 }
 
-/// What `lictor init` must know to configure the invitee. The servers do not rely on it.
+/// The information that `lictor init` needs to configure the invitee. The servers do not rely on this information.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Membership {
     /// The role of the invitee.
@@ -164,7 +165,7 @@ pub struct Invitation {
     /// The host names or addresses to dial instead of `servers`.
     #[serde(skip)]
     pub addresses: Vec<String>,
-    /// The invitee's role. `None` in a site invitation, and in an invitation of version 0.7.
+    /// The invitee's role. `None` in a site invitation, and in an invitation created by lictor 0.7.
     #[serde(skip)]
     pub membership: Option<Membership>,
 }
@@ -215,7 +216,7 @@ impl Invitation {
         Invitation::parse(text).ok().filter(|invitation| invitation.is_site)
     }
 
-    /// Returns an invitation that identifies the inviter, but admits no one.
+    /// Returns a copy with the secret set to zeros. The copy still identifies the inviter, but cannot be used to join.
     #[must_use]
     pub fn without_secret(&self) -> Invitation {
         Invitation { secret: [0; 16], ..self.clone() }
@@ -314,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn the_membership_is_appended_to_the_bytes_that_older_versions_read() {
+    fn the_membership_field_is_appended_to_an_invitation_without_changing_the_older_fields() {
         let wan_addresses = vec!["hub.example.com".to_owned()];
         let membership = Membership { invitee: Invitee::Server, is_secured: true, is_at_site: false, wan_addresses };
         let bytes = |invitation: &Invitation| URL_SAFE_NO_PAD.decode(&invitation.to_string()[PREFIX.len()..]).unwrap();
@@ -327,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn an_invitation_in_a_newer_format_is_reported_as_newer() {
+    fn the_error_for_an_invitation_in_a_newer_format_mentions_a_newer_lictor() {
         let line = format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode([VERSION + 1, 1, 2, 3]));
         assert!(Invitation::parse(&line).unwrap_err().to_string().contains("newer lictor"));
     }

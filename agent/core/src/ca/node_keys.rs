@@ -28,10 +28,10 @@ const ID_PREFIX: &str = "node/";
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 struct NodeKeys {
-    /// Whether the node is a server, and so has the key of the CA.
+    /// Whether the node is a server. A server has the CA's private key.
     server: bool,
-    /// The digests of the node's public keys, newest last; empty after a revocation. An agent that changes its key has 2
-    /// keys, because it may not have received its new certificate.
+    /// The digests of the node's public keys, newest last; empty after a revocation. When an agent changes its key, the
+    /// previous key is kept too, because the agent may not have received the certificate for the new key.
     keys: Vec<Digest>,
     /// The fingerprint of the CA that issued the latest certificate.
     #[serde(rename = "CA")]
@@ -51,7 +51,7 @@ pub struct NodeKey<'a> {
     pub key: Digest,
 }
 
-/// The standing of the CA that issued a certificate.
+/// Whether the CA that issued a certificate is still trusted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum IssuerTrust {
     /// The current CA, or a former CA within its grace period.
@@ -87,9 +87,10 @@ pub enum Grant {
     Invitation,
     /// The node has signed the request with the key of an earlier certificate.
     Renewal(EarlierCertificate),
-    /// The node has an ACL token for `auto_encrypt`. It can always ask again, so it normally needs no record.
+    /// The node has an ACL token for `auto_encrypt`. The node can request a new certificate with the token at any time,
+    /// so its key normally does not need to be recorded.
     Token,
-    /// An operator has approved the node by other means than an invitation. This does not lift a revocation.
+    /// An operator has approved the node without an invitation. An approval does not lift a revocation.
     Approval,
 }
 
@@ -106,21 +107,23 @@ impl Grant {
 }
 
 impl State {
-    /// Decides whether a verified certificate is accepted. Topics: [`node_topics`].
+    /// Decides whether a verified certificate is accepted. To learn when the result may change, watch [`node_topics`].
     ///
     /// # Errors
     /// See [`CertificateRejection`].
     pub fn check_node_key(&self, presented: NodeKey<'_>, issuer: IssuerTrust) -> Result<(), CertificateRejection> {
         let NodeKey { node, is_server, key } = presented;
         let record = load(self, node).content.known;
-        // Version 0.7 stored the revocation of a server's name, but the server kept working.
+        // A revocation applies to a server only if the server is also expelled. Version 0.7 could store a revocation
+        // for a server's name while that server kept working.
         if self.is_expelled(node) || !is_server && self.is_revoked(node) {
             return Err(CertificateRejection::Revoked);
         }
         match issuer {
             _ if record.server == is_server && record.keys.contains(&key) => Ok(()),
             IssuerTrust::Withdrawn => Err(CertificateRejection::WithdrawnCa),
-            // A server records its own key, and the revocation of a server withdraws the CA.
+            // A reinvited client must present its recorded key. Servers are exempt, because a server records its own
+            // key, and revoking a server withdraws the CA that issued the revoked certificate.
             IssuerTrust::Trusted if record.reinvited && !is_server => Err(CertificateRejection::Revoked),
             IssuerTrust::Trusted => Ok(()),
         }
@@ -134,7 +137,8 @@ impl State {
         }
     }
 
-    /// The lowercase names for which [`State::is_expelled`] is true. Topic: `documents` of [`Collection::Revocation`].
+    /// The lowercase names for which [`State::is_expelled`] is true. To learn of changes, watch the `documents` topic
+    /// of [`Collection::Revocation`].
     pub fn expelled_nodes(&self) -> BTreeSet<String> {
         let revoked = self.documents_with_id_prefix(Collection::Revocation, "").map(|(node, _)| node);
         revoked.filter(|node| self.is_expelled(node)).map(str::to_owned).collect()
@@ -169,7 +173,8 @@ pub fn node_topics(node: &str) -> [Topic; 2] {
     ]
 }
 
-/// Returns the operations that admit a node at the first use of its invitation. They lift the node's revocation.
+/// Returns the operations that admit a node when its invitation is first used. The operations also lift any revocation
+/// of the node.
 pub fn admit_invited_node(state: &State, node: NodeKey<'_>, ca: &AgentCa) -> Vec<DocumentOp> {
     let is_revoked = state.is_revoked(node.node);
     let record = update(state, node.node, |record| {
@@ -179,7 +184,8 @@ pub fn admit_invited_node(state: &State, node: NodeKey<'_>, ca: &AgentCa) -> Vec
     record.into_iter().chain([unrevoke_node_op(node.node)]).collect()
 }
 
-/// Returns the operations that let an expelled client agent's name get certificates again. Earlier ones stay revoked.
+/// Returns the operations that allow new certificates for the name of an expelled client agent. The agent's earlier
+/// certificates stay revoked.
 pub fn readmit_node(state: &State, node: &str) -> Vec<DocumentOp> {
     update(state, node, |record| record.reinvited = true).into_iter().chain([unrevoke_node_op(node)]).collect()
 }
@@ -188,7 +194,7 @@ pub fn readmit_node(state: &State, node: &str) -> Vec<DocumentOp> {
 ///
 /// # Errors
 /// The node or its earlier certificate is not accepted.
-pub fn record_certificate(
+pub fn certificate_issuance_ops(
     state: &State,
     node: NodeKey<'_>,
     ca: &AgentCa,
@@ -200,7 +206,8 @@ pub fn record_certificate(
     }
     let Record { content: Content { known: before, .. }, index } = load(state, node.node);
     let earlier = match grant {
-        // A stolen disk has the used invitation and its key.
+        // Reject a key that is not in the node's record. The invitation alone is not sufficient, because a disk stolen
+        // from a revoked node contains both the used invitation and the key that redeemed it.
         Grant::Invitation if index > 0 && !before.keys.contains(&node.key) => {
             return Err(CertificateRejection::Revoked);
         }
@@ -217,7 +224,8 @@ pub fn record_certificate(
     let change = |record: &mut NodeKeys| {
         (record.server, record.keys, record.ca) = (node.is_server, keys, ca.fingerprint());
     };
-    // A rotation in the meantime may withdraw the earlier certificate.
+    // Make the write fail if the CA has changed since this check, because a rotation may withdraw the CA of the earlier
+    // certificate.
     let (collection, id) = (Collection::Authority, SIGNING_CA_DOCUMENT_ID.to_owned());
     let same_ca = DocumentOp::Expect { index: state.document(collection, &id).index, collection, id };
     Ok(update(state, node.node, change).map(|op| vec![op, same_ca]).unwrap_or_default())
@@ -229,8 +237,8 @@ pub fn record_own_key(state: &State, node: &str, key: Digest) -> Option<Document
     update(state, node, |record| (record.server, record.keys, record.ca) = (true, vec![key], ca.fingerprint()))
 }
 
-/// Returns the operations that revoke and expel a node. With `has_ca_key`, the node stays recorded as a server, so that
-/// a revocation that is interrupted before the CA is replaced can be repeated.
+/// Returns the operations that revoke and expel a node. If `has_ca_key` is true, the node stays recorded as a server,
+/// so that the revocation can be repeated if it is interrupted before the CA is replaced.
 pub fn expel_node(state: &State, node: &str, has_ca_key: bool) -> Vec<DocumentOp> {
     let Record { mut content, index } = load(state, node);
     content.known = NodeKeys { server: has_ca_key, ..NodeKeys::default() };
@@ -243,12 +251,13 @@ pub enum QuorumError {
     /// No voter would remain.
     #[error("no other server is a voter: add a server with `lictor invite -server` first")]
     OnlyServer,
-    /// Too few of the remaining voters work.
+    /// The remaining voters that are working are too few for a quorum.
     #[error("the remaining voters would have no quorum: start the failed servers, or remove them from Raft first")]
     NoQuorum,
 }
 
-/// Checks that the cluster survives with these voters, each given by whether it is alive and has a recorded key.
+/// Checks that the remaining voters have a quorum. `remaining_voters` has one element per voter. An element is true if
+/// that voter is alive and has a recorded key.
 ///
 /// # Errors
 /// See [`QuorumError`].

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::state::tables::UnixMs;
 
-/// How long before its issue time a certificate becomes valid, to allow for clock skew.
+/// How far the start of a certificate's validity is backdated, to allow for clock skew.
 pub const BACKDATING_MS: u64 = 60 * 60 * 1000;
 
 /// The earliest plausible wall clock time (2026-01-01). A clock that shows an earlier time has not been set.
@@ -42,7 +42,8 @@ impl ValidityPeriod {
     }
 
     fn lifetime(self) -> Duration {
-        // Backdating stops at the epoch.
+        // Compute the issue time by undoing the backdating. If `from_ms` is zero, the backdating was clamped at the
+        // Unix epoch, so use zero as the issue time.
         let issued_ms = if self.from_ms == 0 { 0 } else { self.from_ms.saturating_add(BACKDATING_MS) };
         Duration::from_millis(self.until_ms.saturating_sub(issued_ms))
     }
@@ -58,7 +59,7 @@ pub fn jittered_half(lifetime: Duration, random: u64) -> Duration {
     lifetime.mul_f64(0.45 + 0.1 * (random >> 32) as f64 / f64::from(u32::MAX))
 }
 
-/// Returns the largest wall clock step, in either direction, after which the certificate is still valid until its
+/// Returns how far the wall clock may jump, in either direction, without making the certificate invalid before its
 /// renewal. The result includes a safety margin. `delay` is the scheduled time until that renewal.
 pub fn clock_step_tolerance(delay: Duration) -> Duration {
     (delay / 4).min(Duration::from_millis(BACKDATING_MS / 2))

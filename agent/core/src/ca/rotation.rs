@@ -22,14 +22,15 @@ use crate::watch::Topic;
 /// The maximum number of former CAs. Each adds 2 certificates, about 800 bytes, to every handshake of a server.
 pub const FORMER_CAS_MAX: usize = 10;
 
-/// The gossip tag with the fingerprint of a server's CA. It exists only if there are former CAs, and tells client agents
-/// to renew their certificates. Consul has no such tag.
+/// The gossip tag with the fingerprint of a server's CA. The tag is set only if there are former CAs, and tells client
+/// agents to renew their certificates. Consul has no such tag.
 pub const CA_TAG: &str = "ca";
 
 /// The ID prefix of a CA that a rotation or a restore replaced.
 pub(crate) const FORMER_CA_ID_PREFIX: &str = "former/";
 
-/// The ID prefix of the marker of a removed CA. The marker lets a restore recognize the cluster's own backups.
+/// The ID prefix of the marker document that remains after a former CA is removed. The marker lets a restore recognize
+/// the cluster's own backups.
 const REMOVED_CA_ID_PREFIX: &str = "removed/";
 
 /// A CA that a rotation or a restore replaced. This type does not implement `Debug`, because it contains a private key.
@@ -55,7 +56,7 @@ impl FormerCa {
         AgentCa { certificate: self.certificate.clone(), private_key: self.private_key.clone() }
     }
 
-    /// Whether every certificate of this CA is still accepted.
+    /// Whether this CA is still trusted, so that all the certificates that it issued are accepted.
     pub fn is_trusted(&self, now_ms: UnixMs) -> bool {
         self.trusted_until_ms.is_none_or(|until_ms| now_ms < until_ms)
     }
@@ -74,12 +75,12 @@ impl AgentCa {
     }
 }
 
-/// The users of a former CA, which are locked out if the CA is removed.
+/// The nodes, sites and invitations that still depend on a former CA. They are locked out if the CA is removed.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Dependents {
-    /// The nodes whose latest certificate comes from the CA, and the client agents of sites that have pinned it.
+    /// The nodes whose latest certificate comes from the CA, and the client agents at sites that pin the CA.
     pub nodes: Vec<String>,
-    /// The offline sites that are not known to have been online since the CA was replaced.
+    /// The offline sites that may not have connected since the CA was replaced.
     pub sites: Vec<String>,
     /// The IDs of the usable invitations that pin the CA.
     pub invitations: Vec<String>,
@@ -115,9 +116,10 @@ pub enum RotationError {
 }
 
 impl State {
-    /// Returns the former CAs, newest first. Topic: `documents` of [`Collection::Authority`].
+    /// Returns the former CAs, newest first. To learn of changes, watch the `documents` topic of
+    /// [`Collection::Authority`].
     pub fn former_ca_records(&self) -> Vec<FormerCa> {
-        let mut all: Vec<_> = former_documents(self).map(|(_, record)| record.content.known).collect();
+        let mut all: Vec<_> = former_ca_documents(self).map(|(_, record)| record.content.known).collect();
         all.sort_by_key(|former| std::cmp::Reverse(former.replaced_ms));
         all
     }
@@ -127,27 +129,28 @@ impl State {
         self.former_ca_records().iter().map(FormerCa::ca).collect()
     }
 
-    /// Returns the CAs whose certificates are all accepted: the current CA, and the former CAs in their grace period.
+    /// Returns the fully trusted CAs: the current CA, and the former CAs that are still in their grace period.
     pub fn trusted_cas(&self, now_ms: UnixMs) -> Vec<AgentCa> {
         let former = self.former_ca_records().into_iter().filter(|former| former.is_trusted(now_ms));
         self.agent_ca().into_iter().chain(former.map(|former| former.ca())).collect()
     }
 
     /// Whether this PEM certificate is or was the datacenter's CA.
-    pub fn has_had_ca(&self, certificate: &str) -> bool {
+    pub fn is_current_or_past_ca(&self, certificate: &str) -> bool {
         self.agent_ca().into_iter().chain(self.former_cas()).any(|ca| ca.certificate == certificate)
             || self.document(Collection::Authority, &id_of(REMOVED_CA_ID_PREFIX, certificate)).value.is_some()
     }
 
-    /// Returns the value of [`CA_TAG`]. Topic: [`current_ca_topic`].
-    pub fn advertised_ca(&self) -> Option<String> {
+    /// Returns the value of [`CA_TAG`]. To learn of changes, watch [`current_ca_topic`].
+    pub fn advertised_ca_fingerprint(&self) -> Option<String> {
         self.documents_with_id_prefix(Collection::Authority, FORMER_CA_ID_PREFIX).next()?;
         Some(self.agent_ca()?.fingerprint())
     }
 
     /// Returns the users of a former CA. `is_connected` says whether a site is connected now.
     pub fn dependents_of(&self, former: &FormerCa, now_ms: UnixMs, is_connected: &dyn Fn(&str) -> bool) -> Dependents {
-        // The hub stores the time at which a site went offline only after some minutes.
+        // Include a site whose `offline_since_ms` is unset, because it may also have missed the rotation. The hub does
+        // not set that field until the site has been offline for some minutes.
         let may_have_missed_rotation = |site: Site| {
             site.device.is_some() && site.offline_since_ms.is_none_or(|since_ms| since_ms <= former.replaced_ms)
         };
@@ -155,7 +158,7 @@ impl State {
         let sites = offline.filter(|(_, site)| Site::decode(site).is_some_and(may_have_missed_rotation));
         let ca = former.ca();
         Dependents {
-            nodes: [self.nodes_with_certificate_from(&ca), self.site_clients_that_pin(&ca.fingerprint())].concat(),
+            nodes: [self.nodes_with_certificate_from(&ca), self.site_clients_pinning_ca(&ca.fingerprint())].concat(),
             sites: sites.map(|(name, _)| name.to_owned()).collect(),
             invitations: usable_invitations(self, now_ms).intersection(&former.invitations).cloned().collect(),
         }
@@ -176,14 +179,14 @@ pub fn check_rotation(state: &State) -> Result<(), RotationError> {
     if let Some(peer) = state.peers().into_iter().next() {
         return Err(RotationError::Peered(peer.name));
     }
-    if former_documents(state).count() >= FORMER_CAS_MAX { Err(RotationError::TooMany) } else { Ok(()) }
+    if former_ca_documents(state).count() >= FORMER_CAS_MAX { Err(RotationError::TooMany) } else { Ok(()) }
 }
 
 /// Returns the operations that make `next` the current CA. The grace period of every former CA ends at
 /// `trusted_until_ms` at the latest. Pass zero if the keys were exposed.
 ///
 /// # Errors
-/// As [`check_rotation`].
+/// Returns the same errors as [`check_rotation`].
 pub fn rotate(
     state: &State,
     next: AgentCa,
@@ -193,7 +196,7 @@ pub fn rotate(
     check_rotation(state)?;
     let AgentCa { certificate, private_key } = state.agent_ca().ok_or(RotationError::NoCa)?;
     let (mut ops, mut invitations) = (Vec::new(), usable_invitations(state, now_ms));
-    for (id, Record { mut content, index }) in former_documents(state) {
+    for (id, Record { mut content, index }) in former_ca_documents(state) {
         let former = &mut content.known;
         former.trusted_until_ms = Some(former.trusted_until_ms.unwrap_or(UnixMs::MAX).min(trusted_until_ms));
         invitations.retain(|invitation| !former.invitations.contains(invitation));
@@ -216,7 +219,7 @@ pub fn remove_former_ca(
     now_ms: UnixMs,
     is_connected: &dyn Fn(&str) -> bool,
 ) -> Result<Vec<DocumentOp>, RotationError> {
-    let found = former_documents(state).find(|(_, record)| record.content.known.ca().fingerprint() == fingerprint);
+    let found = former_ca_documents(state).find(|(_, record)| record.content.known.ca().fingerprint() == fingerprint);
     let (id, Record { content, index }) = found.ok_or_else(|| RotationError::Unknown(fingerprint.to_owned()))?;
     if state.dependents_of(&content.known, now_ms, is_connected) != Dependents::default() {
         return Err(RotationError::InUse);
@@ -229,7 +232,8 @@ pub fn remove_former_ca(
     ])
 }
 
-/// Returns the IDs of the invitations that can still be presented. A replacement device reuses a site invitation.
+/// Returns the IDs of the invitations that can still be presented. A site invitation is included even after use,
+/// because a site's replacement device presents it again.
 fn usable_invitations(state: &State, now_ms: UnixMs) -> BTreeSet<String> {
     let single = state.invitations().filter(|(_, stored)| stored.used_by.is_none() && stored.until_ms >= now_ms);
     let sites = state.site_invitations().filter(|(_, stored)| stored.until_ms >= now_ms);
@@ -237,7 +241,7 @@ fn usable_invitations(state: &State, now_ms: UnixMs) -> BTreeSet<String> {
 }
 
 /// Returns the former CAs with their document IDs.
-fn former_documents(state: &State) -> impl Iterator<Item = (&str, Record<FormerCa>)> {
+fn former_ca_documents(state: &State) -> impl Iterator<Item = (&str, Record<FormerCa>)> {
     state.documents_with_id_prefix(Collection::Authority, FORMER_CA_ID_PREFIX).filter_map(|(_, document)| {
         let content = Content::parse(&document.text).ok()?;
         Some((document.id.as_str(), Record { content, index: document.modify_index }))

@@ -1,6 +1,6 @@
 //! Tests of CA rotation and revocation against the replicated state.
 
-use super::enrollment::{AgentCa, StoredInvitation, revoke_node_op, store_initial_ca, store_invitation_op};
+use super::enrollment::{AgentCa, StoredInvitation, revoke_node_op, store_initial_ca_op, store_invitation_op};
 use super::node_keys::CertificateRejection::{Revoked, WithdrawnCa};
 use super::node_keys::IssuerTrust::{Trusted, Withdrawn};
 use super::node_keys::*;
@@ -22,7 +22,7 @@ fn server(key: u8) -> NodeKey<'static> {
     NodeKey { is_server: true, ..client(key) }
 }
 
-fn renewal_with(key: u8) -> Grant {
+fn renewal_grant(key: u8) -> Grant {
     Grant::Renewal(EarlierCertificate { key: client(key).key, issuer: Digest::of(&ca(0).der()) })
 }
 
@@ -36,40 +36,40 @@ fn write(state: &mut State, ops: impl FnOnce(&State) -> Vec<DocumentOp>) {
     assert!(try_write(state, ops));
 }
 
-fn state_with(node: NodeKey<'_>) -> State {
+fn state_with_admitted_node(node: NodeKey<'_>) -> State {
     let mut state = State::default();
-    write(&mut state, |_| vec![store_initial_ca(ca(0))]);
+    write(&mut state, |_| vec![store_initial_ca_op(ca(0))]);
     write(&mut state, |state| admit_invited_node(state, node, &ca(0)));
     state
 }
 
 #[test]
 fn a_revoked_key_stays_rejected_after_the_node_is_invited_again() {
-    let state = &mut state_with(client(1));
+    let state = &mut state_with_admitted_node(client(1));
     write(state, |state| expel_node(state, "WEB", false));
     assert_eq!(state.check_node_key(client(1), Trusted), Err(Revoked));
     assert_eq!(state.expelled_nodes(), ["web".to_owned()].into());
 
     write(state, |state| admit_invited_node(state, client(2), &ca(0)));
     assert_eq!([1, 2].map(|key| state.check_node_key(client(key), Trusted)), [Err(Revoked), Ok(())]);
-    for (node, grant) in [(client(3), renewal_with(1)), (client(1), Grant::Invitation)] {
-        assert_eq!(record_certificate(state, node, &ca(0), grant, 10), Err(Revoked));
+    for (node, grant) in [(client(3), renewal_grant(1)), (client(1), Grant::Invitation)] {
+        assert_eq!(certificate_issuance_ops(state, node, &ca(0), grant, 10), Err(Revoked));
     }
     assert!(state.expelled_nodes().is_empty());
 }
 
 #[test]
-fn the_used_invitation_of_a_revoked_server_yields_no_certificate_after_its_name_is_reused() {
-    let state = &mut state_with(server(1));
+fn a_revoked_server_cannot_redeem_its_invitation_again_after_its_name_is_reused() {
+    let state = &mut state_with_admitted_node(server(1));
     write(state, |state| expel_node(state, "web", true));
     assert_eq!(record_own_key(state, "web", server(1).key), None);
     write(state, |state| admit_invited_node(state, server(2), &ca(0)));
-    assert_eq!(record_certificate(state, server(1), &ca(0), Grant::Invitation, 10), Err(Revoked));
+    assert_eq!(certificate_issuance_ops(state, server(1), &ca(0), Grant::Invitation, 10), Err(Revoked));
 }
 
 #[test]
-fn a_withdrawn_ca_is_accepted_only_for_the_recorded_key_role_and_name() {
-    let state = state_with(client(1));
+fn a_certificate_from_a_withdrawn_ca_is_accepted_only_if_it_matches_the_node_record() {
+    let state = state_with_admitted_node(client(1));
     assert_eq!(state.check_node_key(client(1), Withdrawn), Ok(()));
     for forged in [client(2), server(1), NodeKey { node: "db", ..client(1) }] {
         assert_eq!(state.check_node_key(forged, Withdrawn), Err(WithdrawnCa));
@@ -78,28 +78,28 @@ fn a_withdrawn_ca_is_accepted_only_for_the_recorded_key_role_and_name() {
 }
 
 #[test]
-fn a_renewal_writes_only_a_new_key_or_ca_and_survives_a_lost_response() {
-    let (state, renewal) = (&mut state_with(client(1)), renewal_with(1));
-    assert_eq!(record_certificate(state, client(1), &ca(0), renewal, 10), Ok(Vec::new()));
+fn a_renewal_writes_nothing_for_an_unchanged_key_and_ca_and_can_be_retried_after_a_lost_response() {
+    let (state, renewal) = (&mut state_with_admitted_node(client(1)), renewal_grant(1));
+    assert_eq!(certificate_issuance_ops(state, client(1), &ca(0), renewal, 10), Ok(Vec::new()));
     for key in [2, 3] {
-        write(state, |state| record_certificate(state, client(key), &ca(0), renewal, 10).unwrap());
+        write(state, |state| certificate_issuance_ops(state, client(key), &ca(0), renewal, 10).unwrap());
     }
     assert_eq!([1, 2, 3].map(|key| state.check_node_key(client(key), Withdrawn).is_ok()), [true, false, true]);
 }
 
 #[test]
 fn a_key_is_not_recorded_if_the_ca_was_replaced_after_the_request_was_authorized() {
-    let state = &mut state_with(client(1));
-    let ops = record_certificate(state, client(2), &ca(0), renewal_with(2), 10).unwrap();
+    let state = &mut state_with_admitted_node(client(1));
+    let ops = certificate_issuance_ops(state, client(2), &ca(0), renewal_grant(2), 10).unwrap();
     write(state, |state| rotate(state, ca(1), 10, 0).unwrap());
     assert!(!try_write(state, ops));
-    assert_eq!(record_certificate(state, client(2), &ca(1), renewal_with(2), 10), Err(WithdrawnCa));
+    assert_eq!(certificate_issuance_ops(state, client(2), &ca(1), renewal_grant(2), 10), Err(WithdrawnCa));
 }
 
 #[test]
-fn a_revocation_by_version_0_7_rejects_a_client_but_does_not_expel_a_server() {
+fn a_revocation_from_version_0_7_applies_to_a_client_but_not_to_a_server() {
     let state = &mut State::default();
-    write(state, |_| vec![store_initial_ca(ca(0)), revoke_node_op("web")]);
+    write(state, |_| vec![store_initial_ca_op(ca(0)), revoke_node_op("web")]);
     assert_eq!([client(1), server(1)].map(|node| state.check_node_key(node, Trusted)), [Err(Revoked), Ok(())]);
     write(state, |state| vec![record_own_key(state, "web", server(1).key).unwrap()]);
     assert!(!state.is_expelled("web"));
@@ -107,19 +107,19 @@ fn a_revocation_by_version_0_7_rejects_a_client_but_does_not_expel_a_server() {
 
 #[test]
 fn a_rotation_can_shorten_a_grace_period_but_never_extends_it() {
-    let state = &mut state_with(client(1));
+    let state = &mut state_with_admitted_node(client(1));
     let ends = |state: &State| Vec::from_iter(state.former_ca_records().iter().filter_map(|ca| ca.trusted_until_ms));
     write(state, |state| rotate(state, ca(1), 10, 100).unwrap());
     write(state, |state| rotate(state, ca(2), 20, 200).unwrap());
     assert_eq!(ends(state), [200, 100]);
     write(state, |state| rotate(state, ca(3), 30, 0).unwrap());
     assert_eq!(ends(state), [0, 0, 0]);
-    assert_eq!(state.advertised_ca(), Some(ca(3).fingerprint()));
+    assert_eq!(state.advertised_ca_fingerprint(), Some(ca(3).fingerprint()));
 }
 
 #[test]
-fn a_former_ca_is_removed_only_after_its_nodes_and_invitations_are_gone() {
-    let state = &mut state_with(client(1));
+fn a_former_ca_cannot_be_removed_while_nodes_or_invitations_depend_on_it() {
+    let state = &mut state_with_admitted_node(client(1));
     let secret = Digest::of(b"secret");
     let stored = StoredInvitation { secret, server: false, site: false, until_ms: 500, used_by: None, used_for: None };
     write(state, |_| vec![store_invitation_op(7, &Content::new(stored), 0)]);
@@ -132,11 +132,11 @@ fn a_former_ca_is_removed_only_after_its_nodes_and_invitations_are_gone() {
     write(state, |state| expel_node(state, "web", false));
     assert_eq!(remove(state, 0, 20), Err(RotationError::InUse));
     write(state, |state| remove(state, 0, 600).unwrap());
-    assert!(state.has_had_ca(&ca(0).certificate));
+    assert!(state.is_current_or_past_ca(&ca(0).certificate));
 }
 
 #[test]
-fn a_server_is_removed_only_if_a_majority_of_the_other_voters_works() {
+fn a_server_is_removed_only_if_a_majority_of_the_other_voters_is_healthy() {
     assert_eq!(check_quorum(&[]), Err(QuorumError::OnlyServer));
     assert_eq!(check_quorum(&[true, false]), Err(QuorumError::NoQuorum));
     assert_eq!([check_quorum(&[true]), check_quorum(&[true, true, true, false])], [Ok(()), Ok(())]);

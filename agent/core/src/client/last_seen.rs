@@ -12,8 +12,8 @@ use crate::Instant;
 pub struct StaleCache<V> {
     bytes_max: usize,
     bytes: usize,
-    /// A counter that grows with each use of an entry. The entry with the smallest recorded count is the least recently
-    /// used.
+    /// A counter that increases each time an entry is used. Each entry stores the counter value of its last use, so the
+    /// least recently used entry has the smallest value.
     clock: u64,
     answers: BTreeMap<Box<[u8]>, StaleCacheEntry<V>>,
     by_use: BTreeMap<u64, Box<[u8]>>,
@@ -151,7 +151,7 @@ mod tests {
         let mut seen = StaleCache::new(10_000);
         for number in 0..20_u8 {
             seen.insert(Instant::START, &[number], number, 1_000);
-            // This entry is used constantly, so it is never evicted.
+            // Entry 0 is read in every iteration, so it is never evicted.
             assert!(seen.find(&[0]).is_some(), "{number}");
             assert!(seen.bytes() <= 10_000);
         }
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn an_oversized_response_is_not_cached_and_evicts_the_previous_response() {
+    fn an_oversized_response_is_not_cached_and_the_previous_response_is_evicted() {
         let mut seen = StaleCache::new(10_000);
         seen.insert(Instant::START, b"q", 1, 10);
         seen.insert(Instant::START, b"q", 2, 5_000);

@@ -50,7 +50,8 @@ struct Entry {
     address: SocketAddr,
     /// Whether gossip reports the server as alive.
     is_alive: bool,
-    /// Whether the server belongs to the same cluster as most servers, and so can handle requests.
+    /// Whether the server has the most common cluster ID among the servers. Only a server with that ID can handle
+    /// requests.
     is_member: bool,
     has_failed: bool,
     /// The highest feature level that the server supports.
@@ -108,7 +109,7 @@ impl ServerList {
     }
 
     /// Whether this server is known to be too old to decode a request that carries a token.
-    pub fn predates_tokens(&self, address: SocketAddr) -> bool {
+    pub fn lacks_acl_token_support(&self, address: SocketAddr) -> bool {
         self.order.iter().any(|entry| entry.address == address && entry.level < level::ACLS)
     }
 
@@ -151,8 +152,8 @@ impl ServerList {
             entry.has_failed = true;
             self.rebalance_at.get_or_insert(now + REBALANCE_INTERVAL);
         }
-        // If every server has failed, the failures carry no information. Only the latest failure is kept, so that the
-        // server that failed most recently stays last.
+        // If every server has failed, the failure marks do not help to order the servers. Keep only the latest mark, so
+        // that the server that failed most recently stays last.
         if self.order.iter().all(|entry| entry.has_failed) {
             self.order.iter_mut().for_each(|entry| entry.has_failed = entry.address == address);
         }
@@ -164,7 +165,8 @@ impl ServerList {
     }
 }
 
-/// Returns the cluster that most servers report. Two clusters in one pool are a temporary fault.
+/// Returns the most common cluster ID among the servers. A gossip pool contains two clusters only during a temporary
+/// fault.
 fn most_common_cluster(candidates: &[Candidate]) -> Option<u128> {
     let count = |cluster: u128| candidates.iter().filter(|candidate| candidate.cluster == Some(cluster)).count();
     candidates.iter().filter_map(|candidate| candidate.cluster).max_by_key(|cluster| (count(*cluster), *cluster))
@@ -200,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_spread_over_the_servers() {
+    fn clients_are_distributed_evenly_across_the_servers() {
         let mut firsts = [0; 4];
         for seed in 0..300 {
             let mut list = ServerList::new(seed);
@@ -219,7 +221,7 @@ mod tests {
 
         list.step(Instant::START, Input::Failed(before[0]));
         assert_eq!(order(&list), [before[1], before[2], before[0]]);
-        // A gossip update does not clear the failure.
+        // A gossip update does not move the failed server from the end of the list.
         list.step(Instant::START, Input::Servers(three_servers()));
         assert_eq!(order(&list), [before[1], before[2], before[0]]);
 
@@ -240,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn the_server_list_follows_failures_and_departures_in_gossip() {
+    fn the_server_list_is_updated_when_gossip_reports_a_failed_or_departed_server() {
         let mut list = ServerList::new(1);
         list.step(Instant::START, Input::Servers(three_servers()));
         let first = order(&list)[0];
@@ -258,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn servers_of_the_cluster_with_the_most_servers_are_tried_first() {
+    fn servers_of_the_largest_cluster_are_tried_first() {
         let mut list = ServerList::new(1);
         let mut servers = three_servers();
         servers.push(server_candidate(4, Presence::Alive, Some(9)));

@@ -1,7 +1,7 @@
 //! Converts the state in a Consul snapshot to request bodies of the HTTP API.
 //!
 //! The state is a list of records. Each record is a type byte and a MessagePack value, so a record of an unknown type
-//! can be skipped. Records keep their IDs, and every record that is not converted is listed in
+//! can be skipped. A converted record keeps its ID. Every record that is not converted is listed in
 //! [`ConsulState::skipped`].
 
 pub mod msgpack;
@@ -39,7 +39,7 @@ pub struct KvEntry {
 pub struct ConsulState {
     /// KV entries.
     pub keys: Vec<KvEntry>,
-    /// Nodes, and each of their services and checks, as registrations.
+    /// The catalog registrations: one for each node, each service and each check.
     pub registrations: Vec<Value>,
     /// ACL policies.
     pub policies: Vec<Value>,
@@ -166,7 +166,8 @@ impl ConsulState {
         let of = |wanted| records.iter().filter(move |(kind, _)| *kind == wanted).map(|(_, record)| record);
         for root in of(kind::CA_ROOT) {
             let certificate = root.text("RootCert");
-            // In a secondary datacenter, the provider's private key belongs to an intermediate certificate.
+            // Ignore a provider that has an intermediate certificate, as in a secondary datacenter. Its private key
+            // belongs to the intermediate certificate, not to the root.
             let has_key = |provider: &&Item| {
                 provider.text("RootCert").trim() == certificate.trim() && provider.text("IntermediateCert").is_empty()
             };
@@ -246,7 +247,8 @@ fn decode_kv_entry(record: &Item) -> KvEntry {
     KvEntry { key: record.text("Key"), value, flags: number("Flags") }
 }
 
-/// Decodes a config entry, whose kind and write request are nested in a second layer of MessagePack.
+/// Decodes a config entry. The record contains a second layer of MessagePack, which holds the entry's kind followed by
+/// the request that wrote the entry.
 fn decode_config_entry(record: &Item) -> Option<Value> {
     let Item::Bytes(packed) = record else { return None };
     let mut reader = Reader::new(packed);
@@ -263,7 +265,7 @@ fn decode_config_entry(record: &Item) -> Option<Value> {
     entry.as_object_mut()?.insert("Kind".to_owned(), kind.into());
     let sources = entry.get_mut("Sources").and_then(Value::as_array_mut).into_iter().flatten();
     for source in sources.filter_map(Value::as_object_mut) {
-        // The times are in Go's binary format.
+        // Drop the legacy timestamps, because they are in Go's binary format.
         source.retain(|name, _| !["LegacyCreateTime", "LegacyUpdateTime", "EnterpriseMeta"].contains(&name.as_str()));
     }
     Some(entry)
@@ -321,8 +323,8 @@ fn convert_registration(record: &Item) -> Option<Value> {
     Some(wanted)
 }
 
-/// Returns the fields with non-default values, recursing into those named in `within`. Indexes are dropped, because
-/// they have no meaning in another cluster.
+/// Returns the fields that have non-default values. The fields named in `within` are filtered recursively. Raft indexes
+/// are dropped, because they have no meaning in another cluster.
 fn non_default_fields(record: &Item, within: &[&str]) -> Value {
     let Item::Map(fields) = record else { return record.json() };
     let fields = fields.iter().filter(|(name, _)| !matches!(name.as_str(), "CreateIndex" | "ModifyIndex"));
@@ -369,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn records_from_newer_consul_versions_are_listed_as_skipped_and_reading_continues() {
+    fn the_reader_skips_and_reports_records_from_newer_consul_versions() {
         let records: [&[u8]; 5] = [
             SMALL_SNAPSHOT,
             b"\x63\xc4\x02\xff\xfe",

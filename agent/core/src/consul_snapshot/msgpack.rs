@@ -36,7 +36,8 @@ impl Item {
         let convert = |value| Item::convert(value, depth);
         let field = |(name, value)| match convert(name)? {
             Item::Bytes(name) => Some((String::from_utf8_lossy(&name).into_owned(), convert(value)?)),
-            // JSON cannot represent list or map keys, and quoting nested keys would take exponential space.
+            // Discard a field whose key is a list or a map. JSON cannot represent such a key, and converting nested
+            // keys to quoted strings would take exponential space.
             Item::List(_) | Item::Map(_) => Some((String::new(), Item::Nil)),
             scalar => Some((scalar.json().to_string(), convert(value)?)),
         };
@@ -76,7 +77,8 @@ impl Item {
             Item::Bool(value) => (*value).into(),
             Item::Int(value) => (*value).into(),
             Item::Large(value) => (*value).into(),
-            // Consul stores every number of a free-form `Config` as a float, including ports.
+            // Convert a whole float to an integer, because Consul stores all numbers in a free-form `Config` as floats,
+            // even ports.
             Item::Float(value) if value.fract() == 0.0 && value.abs() < i64::MAX as f64 => (*value as i64).into(),
             Item::Float(value) => (*value).into(),
             Item::Bytes(bytes) => match std::str::from_utf8(bytes) {
@@ -111,7 +113,7 @@ impl<'a> Reader<'a> {
 
     /// The next value, or `None` if it is truncated or nested too deeply.
     pub fn read_item(&mut self) -> Option<Item> {
-        // rmpv counts two levels for each list or map, and three for a string.
+        // Give rmpv a higher depth limit, because it counts two levels for each list or map, and three for a string.
         Item::convert(rmpv::decode::read_value_with_max_depth(&mut self.bytes, 2 * DEPTH_MAX + 1).ok()?, DEPTH_MAX)
     }
 }

@@ -26,7 +26,7 @@ const CHECK_LABELS: [&str; 15] = [
 ];
 
 /// The maximum number of mistakes that are reported for one container.
-const MISTAKES_MAX: usize = 16;
+const LABEL_ERRORS_MAX: usize = 16;
 
 /// The maximum length of a name that is examined, in bytes.
 const NAME_BYTES_MAX: usize = 128;
@@ -34,18 +34,18 @@ const NAME_BYTES_MAX: usize = 128;
 impl Container {
     /// Describes each check label or variable that is ignored, with the remedy. Values are omitted, because they may
     /// contain secrets.
-    pub fn check_label_mistakes(&self) -> Vec<String> {
+    pub fn describe_ignored_check_labels(&self) -> Vec<String> {
         let exposed = self.config.exposed_ports.iter().flatten().map(|(port, _)| port);
         let published = self.network_settings.ports.iter().flatten().map(|(port, _)| port);
         let ports: BTreeSet<&str> = exposed.chain(published).filter_map(|port| port.split('/').next()).collect();
         let variables = self.config.env.iter().flatten().filter_map(|pair| Some(pair.split_once('=')?.0));
         let labels = self.config.labels.iter().flatten().map(|(name, _)| name.as_str());
         let names = variables.chain(labels).filter(|name| name.len() <= NAME_BYTES_MAX);
-        names.filter_map(|name| describe_mistake(name, &ports)).take(MISTAKES_MAX).collect()
+        names.filter_map(|name| describe_label_error(name, &ports)).take(LABEL_ERRORS_MAX).collect()
     }
 }
 
-fn describe_mistake(name: &str, ports: &BTreeSet<&str>) -> Option<String> {
+fn describe_label_error(name: &str, ports: &BTreeSet<&str>) -> Option<String> {
     let (numbers, words): (Vec<&str>, Vec<&str>) = name.split('_').partition(|part| part.parse::<u32>().is_ok());
     let (port, without_port) = (numbers.first(), words.join("_").to_uppercase());
     let Some(nearest) = closest(&without_port, CHECK_LABELS) else {
@@ -56,7 +56,7 @@ fn describe_mistake(name: &str, ports: &BTreeSet<&str>) -> Option<String> {
         Some(port) => nearest.replacen('_', &format!("_{port}_"), 1),
         None => nearest.to_owned(),
     };
-    // Only the prefix is case-sensitive.
+    // The `SERVICE_` prefix is case-sensitive, but the rest of the name is not.
     if !name.starts_with("SERVICE_") || !name.eq_ignore_ascii_case(&nearest) {
         return Some(format!("unknown label {name:?}: did you mean {nearest}?"));
     }
@@ -69,8 +69,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_ineffective_check_labels_are_reported() {
-        let describe = |name: &str| describe_mistake(name, &BTreeSet::from(["80"]));
+    fn a_check_label_is_reported_only_if_it_has_no_effect() {
+        let describe = |name: &str| describe_label_error(name, &BTreeSet::from(["80"]));
         for name in CHECK_LABELS.into_iter().chain(["SERVICE_80_check_tcp", "SERVICE_REGION", "SERVICE_CHECKOUT_URL"]) {
             assert_eq!(describe(name), None);
         }

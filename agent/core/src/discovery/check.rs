@@ -19,7 +19,7 @@ pub struct CheckTemplate(CheckSpec);
 /// Why a check definition cannot be used for discovered services.
 #[derive(Debug, thiserror::Error)]
 pub enum CheckTemplateError {
-    /// The type of check has no target, or runs a command.
+    /// The check type either has no target or runs a command.
     #[error("set one of http, tcp, udp, grpc, h2ping or plugin")]
     UnsupportedType,
     /// The config of a plugin check is not JSON.
@@ -65,7 +65,8 @@ impl CheckTemplate {
     }
 }
 
-/// Whether a check comes from a template. The operator can register other checks for a discovered service.
+/// Whether a check comes from a template. A discovered service may also have checks that the operator registered
+/// directly.
 pub(super) fn is_from_template(local: &LocalCheck) -> bool {
     let suffix = local.check.id.strip_prefix(&local.check.service_id);
     local.source == Source::Api && suffix.is_some_and(|suffix| suffix.starts_with(ID_INFIX))
@@ -90,7 +91,8 @@ fn substitute(kind: &CheckKind, address: &str, port: u16) -> Result<CheckKind, C
             substitute_json(&mut value, address, port)?;
             *config = value.to_string();
         }
-        // A command must never receive text from a device, and the other check types have no target.
+        // Reject script and Docker checks, because a command must never receive text from a discovered device. The
+        // other types listed here have no target to substitute into.
         CheckKind::Script { .. }
         | CheckKind::Docker { .. }
         | CheckKind::Ttl { .. }
@@ -122,7 +124,7 @@ fn substitute_text(template: &str, address: &str, port: u16) -> Result<String, C
 }
 
 fn substitute_variables(template: &str, address: &str, port: u16) -> Result<String, CheckTemplateError> {
-    // An IPv6 address needs brackets before a port and in a URL.
+    // Put an IPv6 address in brackets if it is followed by a port or is the host of a URL.
     let template = match address.contains(':') {
         true => template.replace("${address}:", "[${address}]:").replace("//${address}", "//[${address}]"),
         false => template.to_owned(),

@@ -1,8 +1,8 @@
 //! Turns the results of discoverer plugins into changes of the local state.
 //!
-//! Results come from unauthenticated devices. A [`Policy`] validates them and attaches the operator's checks, and a
-//! [`Reconciler`] compares them with the registered services. Each change is an [`Input::Discovered`], whose ownership is
-//! verified in the same step that applies it.
+//! Results come from unauthenticated devices. A [`Policy`] validates the results and attaches the operator's checks,
+//! and a [`Reconciler`] compares the results with the registered services. Each change is an [`Input::Discovered`].
+//! When the local state applies a change, it also verifies that the discoverer owns the affected records.
 
 mod check;
 mod policy;
@@ -10,7 +10,7 @@ mod reconcile;
 
 pub use check::CheckTemplate;
 pub use policy::{AddressRule, Policy, Rejection};
-pub use reconcile::{Plan, Reconciler, remove_undeclared};
+pub use reconcile::{Plan, Reconciler, undeclared_discoverer_removals};
 
 use crate::local::{ExternalSource, Input, LocalService, LocalView, Refusal, Source};
 
@@ -33,7 +33,7 @@ pub fn services_of_discoverer<'a>(view: &'a LocalView, discoverer: &'a str) -> i
 
 /// Rejects a change that would replace or remove a record that the discoverer does not own.
 pub(crate) fn verify_ownership(view: &LocalView, discoverer: &str, input: &Input) -> Result<(), Refusal> {
-    // The catalog ignores letter case in IDs.
+    // Compare IDs case-insensitively, as the catalog does.
     let service = |id: &str| {
         let mut existing = view.services.iter().filter(|(known, _)| known.eq_ignore_ascii_case(id));
         existing

@@ -21,7 +21,7 @@ const TAG_BYTES_MAX: usize = 256;
 /// The maximum size of a device's metadata in bytes, including the keys.
 const META_BYTES_MAX: usize = 4096;
 
-/// The maximum number of characters from a device's text that appear in an ID or a message.
+/// The maximum number of characters that are copied from device-supplied text into an ID or a message.
 const DEVICE_TEXT_CHARS_MAX: usize = 64;
 
 /// The rules of one `discover` block.
@@ -159,8 +159,8 @@ impl Policy {
         if is_allowed { Ok(()) } else { Err(Rejection::ForbiddenAddress(truncate(address))) }
     }
 
-    /// Derives a service ID that is safe in URLs and commands. A digest distinguishes IDs that differ only in the
-    /// replaced characters.
+    /// Derives a service ID that is safe in URLs and commands, by replacing unsafe characters. A digest distinguishes
+    /// IDs that would otherwise be equal after the replacement.
     fn service_id(&self, id: &str) -> ServiceId {
         let safe = |c: char| if c.is_ascii_alphanumeric() || "._".contains(c) { c.to_ascii_lowercase() } else { '-' };
         let readable: String = id.chars().take(DEVICE_TEXT_CHARS_MAX).map(safe).collect();

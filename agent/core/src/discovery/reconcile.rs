@@ -11,7 +11,8 @@ use crate::origin::Origin;
 use crate::plugin::discovery::DiscoveredService;
 use crate::state::tables::{Service, ServiceId, fold_case};
 
-/// The state of one discoverer between runs. It is not persisted, so a restart begins each grace period again.
+/// The state of one discoverer between runs. The state is not persisted, so every grace period starts again after a
+/// restart.
 #[derive(Clone, Debug, Default)]
 pub struct Reconciler {
     /// For each missing service, the time of the first successful run that did not return the service.
@@ -23,13 +24,14 @@ pub struct Reconciler {
 pub struct Plan {
     /// Inputs for the local state, each with the ID of its service. Removals come first.
     pub changes: Vec<(ServiceId, Input)>,
-    /// The results that were not registered, each with its ID from the plugin, truncated.
+    /// The results that were not registered. Each is listed with the ID that the plugin returned, truncated if it is
+    /// long.
     pub rejected: Vec<(String, Rejection)>,
 }
 
 impl Reconciler {
     /// The number of services that are in their grace period.
-    pub fn missing_count(&self) -> usize {
+    pub fn missing_service_count(&self) -> usize {
         self.missing_since.len()
     }
 
@@ -54,7 +56,7 @@ impl Reconciler {
         results: &[DiscoveredService],
     ) -> Plan {
         let (mut admitted, mut rejected) = admit_results(policy, view, results);
-        // Registered services come first, so that a flood of new IDs cannot displace them.
+        // Fill `wanted` with the registered services first, so that a flood of new IDs cannot displace them.
         let (mut wanted, mut missing_since) = (BTreeMap::new(), BTreeMap::new());
         for known in services_of_discoverer(view, &policy.name).map(|local| &local.service) {
             let since = self.missing_since.get(&known.id).copied().unwrap_or(now);
@@ -85,7 +87,9 @@ fn admit_results(
     view: &LocalView,
     results: &[DiscoveredService],
 ) -> (AdmittedServices, Vec<(String, Rejection)>) {
-    // A discovered instance with the same name as an operator's service would receive part of that service's traffic.
+    // Reject a result that has the same name as a service that the operator has registered, because the discovered
+    // instance would receive part of that service's traffic. Make an exception if `allow.services` lists the exact
+    // name.
     let undiscovered = view.services.values().filter(|local| owning_discoverer(local).is_none());
     let mut in_use: BTreeSet<String> = undiscovered.map(|local| fold_case(&local.service.name)).collect();
     in_use.retain(|name| !policy.services.iter().flatten().any(|listed| listed == name));
@@ -139,7 +143,7 @@ fn required_changes(
 }
 
 /// The inputs that remove the services of discoverers whose block no longer exists.
-pub fn remove_undeclared(view: &LocalView, is_declared: impl Fn(&str) -> bool) -> Vec<Input> {
+pub fn undeclared_discoverer_removals(view: &LocalView, is_declared: impl Fn(&str) -> bool) -> Vec<Input> {
     let removals = view.services.iter().filter_map(|(id, local)| {
         let discoverer = owning_discoverer(local).filter(|name| !is_declared(name))?;
         Some(discoverer_input(discoverer, Input::RemoveService { id: id.clone() }))

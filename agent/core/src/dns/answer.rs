@@ -1,8 +1,8 @@
 //! Answers a question from a state snapshot.
 //!
-//! The functions are pure: the same view gives the same answer. If an answer points to names outside the domain, only
-//! recursors can resolve them. [`Answer::unresolved`] lists those names, and a second call with [`View::resolved`] adds
-//! their records.
+//! The functions are pure: the same view gives the same answer. An answer may point to names outside the domain, which
+//! only recursors can resolve. [`Answer::unresolved`] lists those names. To add their records to the answer, call the
+//! function again with the records in [`View::resolved`].
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -120,8 +120,8 @@ pub fn answer_with_size_limit(view: &View<'_>, name: &str, kind: Kind, limit: Si
     Decision::Answer(answer)
 }
 
-/// Moves records from the main domain to the alternate domain if `name` is in the alternate domain. Resolvers reject
-/// records for a different domain than the question's.
+/// If `name` is in the alternate domain, changes the records' owner from the main domain to the alternate domain. This
+/// is needed because resolvers reject records that are not in the question's domain.
 pub(super) fn rewrite_to_alt_domain(config: &DnsConfig, name: &str, answer: &mut Answer) {
     let (main, second) = (&config.domain, &config.alt_domain);
     if strip_domain(name, main).is_some() || strip_domain(name, second).is_none() {
@@ -181,7 +181,7 @@ pub(super) fn is_local_datacenter(view: &View<'_>, datacenter: Option<&str>) -> 
     datacenter.is_none_or(|named| named.eq_ignore_ascii_case(view.datacenter))
 }
 
-/// Returns a record owned by the queried name.
+/// Returns a record whose owner is the queried name.
 pub(super) fn record_for_queried_name(ttl_s: u32, data: RecordData) -> Record {
     Record { owner: Owner::Question, ttl_s, data }
 }
@@ -322,7 +322,8 @@ fn add_unresolved(unresolved: &mut Vec<String>, name: String) {
     }
 }
 
-/// Gives a record from a nested lookup an explicit owner name, since its owner is not the name in the outer question.
+/// Sets an explicit owner name on a record from a nested lookup. The record belongs to `asked`, not to the name in the
+/// outer question.
 fn with_explicit_owner(record: Record, asked: &str) -> Record {
     match record.owner {
         Owner::Question => Record { owner: Owner::Name(asked.to_owned()), ..record },
@@ -330,8 +331,8 @@ fn with_explicit_owner(record: Record, asked: &str) -> Record {
     }
 }
 
-/// Answers a reverse lookup with the first node, in name order, that has this address, or else with the first service
-/// that has this address.
+/// Answers a reverse lookup with the first node, in name order, that has the address `ip`. If no node has that address,
+/// uses the first service that has it.
 fn reverse_lookup_answer(view: &View<'_>, ip: Option<IpAddr>, kind: Kind) -> Option<Answer> {
     let ip = ip?;
     let same = |address: &str| address.parse::<IpAddr>() == Ok(ip);

@@ -9,7 +9,7 @@ use super::recursor::Recursor;
 pub struct DnsConfig {
     /// The served domain, in lowercase, without leading or trailing dots.
     pub domain: String,
-    /// An alternate served domain; empty for none. Answers point into `domain`.
+    /// An alternate served domain; empty for none. The target names in answers are still in `domain`.
     pub alt_domain: String,
     /// Whether to also exclude instances with warnings.
     pub only_passing: bool,

@@ -105,7 +105,8 @@ pub(super) fn strip_domain<'n>(name: &'n str, domain: &str) -> Option<&'n str> {
 }
 
 fn parse_name_in_domain(inside: &str, kind: Kind) -> Question<'_> {
-    // The last keyword label selects the lookup type, so node names and tags may contain keywords.
+    // Scan the labels from right to left. The rightmost keyword selects the lookup type, so node names and tags may
+    // contain keywords.
     let mut end = inside.len();
     loop {
         let start = inside[..end].rfind('.').map_or(0, |dot| dot + 1);
@@ -139,7 +140,7 @@ fn parse_service_with_port<'n>(front: &'n str, back: &'n str) -> Question<'n> {
     parse_location_suffix(back, |datacenter| service_question(front, port, datacenter))
 }
 
-/// Parses the location suffix: `dc`, `dc.dc` as in later Consul versions, or a peer name followed by `peer`.
+/// Parses the location suffix: `DATACENTER`, `DATACENTER.dc` as in later Consul versions, or `PEER.peer`.
 fn parse_location_suffix<'n>(back: &'n str, form: impl FnOnce(Option<&'n str>) -> Question<'n>) -> Question<'n> {
     if back.is_empty() {
         return form(None);

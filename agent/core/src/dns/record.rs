@@ -128,7 +128,7 @@ pub struct Answer {
     pub authorities: Vec<Record>,
     /// The additional section.
     pub additionals: Vec<Record>,
-    /// Names outside the domain that answers point to and that only a recursor can resolve.
+    /// The names outside the domain that the answer's records point to. Only a recursor can resolve these names.
     pub unresolved: Vec<String>,
     /// The requested prepared query, if it has no local results and has failover targets.
     pub failover: Option<Box<Query>>,

@@ -47,9 +47,10 @@ impl fmt::Display for Recursor {
 }
 
 impl Recursor {
-    /// Whether a question for `name` (lowercase, no trailing dot) could come from resolving this recursor's own name.
-    /// The system resolver may append a search domain.
-    pub fn may_be_own_name_lookup(&self, name: &str) -> bool {
+    /// Whether a question for `name` (lowercase, no trailing dot) may come from the system resolver while it looks up
+    /// this recursor's host name. The host name also matches if it is followed by a domain, because the system resolver
+    /// may append a search domain.
+    pub fn may_be_lookup_of_recursor_host(&self, name: &str) -> bool {
         let Recursor::Name { host, .. } = self else { return false };
         let host = host.trim_end_matches('.').to_ascii_lowercase();
         name.strip_prefix(&host).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
@@ -73,18 +74,18 @@ impl KnownAddresses {
 
     /// Whether the name should be resolved again.
     pub fn is_lookup_due(&self, now: Instant) -> bool {
-        let lasts = if self.is_reliable() { REFRESH_INTERVAL } else { RETRY_INTERVAL };
+        let lasts = if self.is_usable_during_lookup() { REFRESH_INTERVAL } else { RETRY_INTERVAL };
         self.looked_up.is_none_or(|at| now >= at + lasts)
     }
 
     /// Whether the current addresses, which may be empty, can still be used while the name is resolved again.
-    pub fn is_reliable(&self) -> bool {
+    pub fn is_usable_during_lookup(&self) -> bool {
         self.looked_up.is_some() && !self.in_doubt
     }
 
-    /// Returns how much of `limit` a query waits for the name lookup in flight. The wait is zero if the addresses are
-    /// reliable. If the addresses are still unreliable after an earlier lookup, the wait is only a fraction of `limit`,
-    /// because the system resolver may hang while other recursors could answer.
+    /// Returns how long a query should wait for an in-flight name lookup. The wait is at most `limit`, and is zero if
+    /// the addresses are reliable. If the addresses are still unreliable after an earlier lookup, the wait is only a
+    /// fraction of `limit`, because the system resolver may hang while other recursors could answer.
     pub fn lookup_timeout(&self, limit: Duration) -> Duration {
         match self.looked_up {
             None => limit,
@@ -149,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn a_recursor_is_resolved_periodically_and_sooner_when_unresponsive() {
+    fn a_recursor_hostname_is_resolved_more_often_while_queries_get_no_response() {
         let mut place = KnownAddresses::default();
         assert!(place.is_lookup_due(instant_at_second(0)));
 
@@ -168,7 +169,7 @@ mod tests {
         place.record_lookup(instant_at_second(1), Some(vec![address("10.0.0.2:53")]));
         assert_eq!(
             (
-                place.is_reliable(),
+                place.is_usable_during_lookup(),
                 place.is_lookup_due(instant_at_second(30)),
                 place.is_lookup_due(instant_at_second(31))
             ),
@@ -177,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn queries_wait_less_for_a_recursor_lookup_after_the_first_lookup_fails() {
+    fn the_timeout_for_resolving_a_recursor_is_shorter_after_the_first_lookup_fails() {
         let limit = Duration::from_secs(8);
         let mut place = KnownAddresses::default();
         assert_eq!(place.lookup_timeout(limit), limit);
@@ -190,15 +191,15 @@ mod tests {
     }
 
     #[test]
-    fn an_unresponsive_recursor_stays_unreliable_if_its_name_resolves_to_the_same_address() {
+    fn a_recursor_stays_unreliable_if_a_new_lookup_returns_the_same_address() {
         let mut place = KnownAddresses::default();
         place.record_lookup(instant_at_second(0), Some(vec![address("10.0.0.1:53")]));
         place.record_no_response();
         place.record_lookup(instant_at_second(1), Some(vec![address("10.0.0.1:53")]));
-        assert!(!place.is_reliable());
+        assert!(!place.is_usable_during_lookup());
 
         place.record_response(address("10.0.0.1:53"));
-        assert!(place.is_reliable());
+        assert!(place.is_usable_during_lookup());
     }
 
     #[test]
@@ -216,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn the_address_that_responded_last_is_tried_first() {
+    fn the_address_with_the_most_recent_response_is_tried_first() {
         let all: Vec<SocketAddr> = (1..=9).map(|last| SocketAddr::from(([10, 0, 0, last], 53))).collect();
         let mut place = KnownAddresses::default();
         place.record_lookup(instant_at_second(0), Some(all.clone()));
@@ -229,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn questions_for_the_recursors_own_name_are_recognized() {
+    fn a_recursor_recognizes_a_question_for_its_own_host_name() {
         let recursor = Recursor::Name { host: "Dns.example.".to_owned(), port: 53 };
         for (name, expected) in [
             ("dns.example", true),
@@ -238,9 +239,9 @@ mod tests {
             ("www.dns.example", false),
             ("", false),
         ] {
-            assert_eq!(recursor.may_be_own_name_lookup(name), expected, "{name}");
+            assert_eq!(recursor.may_be_lookup_of_recursor_host(name), expected, "{name}");
         }
-        assert!(!Recursor::from(([127, 0, 0, 1], 53)).may_be_own_name_lookup("127.0.0.1"));
+        assert!(!Recursor::from(([127, 0, 0, 1], 53)).may_be_lookup_of_recursor_host("127.0.0.1"));
     }
 
     #[test]

@@ -11,7 +11,7 @@ use super::answer::{
 };
 use super::record::{Answer, Kind, Owner, Record, RecordData, ResponseCode};
 use super::sample::in_random_order;
-use crate::acl::resolve::{TokenScope, resolve};
+use crate::acl::resolve::{TokenResolutionContext, resolve};
 use crate::acl::{Permissions, Resource};
 use crate::query::{Failover, Query, ServiceQuery};
 use crate::split_mix::shuffle;
@@ -72,8 +72,8 @@ pub(super) fn prepared_query_answer(view: &View<'_>, name: &str, scope: LookupSc
     answer
 }
 
-/// Answers a lookup of a peer's service. The instances are not stored locally, so the lookup is forwarded like a
-/// prepared query's failover.
+/// Answers a lookup of a peer's service. The instances are not stored locally, so the lookup is forwarded in the same
+/// way as a prepared query that fails over to the peer.
 pub(super) fn peer_service_answer(
     view: &View<'_>,
     peer: &str,
@@ -110,13 +110,13 @@ fn query_ttl_s(view: &View<'_>, query: &Query) -> u32 {
     query.ttl_s().unwrap_or_else(|| view.config.service_ttl_s(&query.service.service))
 }
 
-/// Returns the permissions of a prepared query's token, which override the client's. `Some(None)` means that the
-/// client's own permissions apply, and `None` that the token is unknown.
+/// Returns the permissions of the token that is stored in a prepared query. These permissions override the client's.
+/// Returns `Some(None)` if the client's own permissions apply, and `None` if the token is unknown.
 fn query_token_permissions(view: &View<'_>, token: &str) -> Option<Option<Permissions>> {
     let Some(asker) = view.rights.filter(|asker| !token.is_empty() && !asker.is_intersection()) else {
         return Some(None);
     };
-    let place = TokenScope { datacenter: view.datacenter.to_owned(), default: asker.default() };
+    let place = TokenResolutionContext { datacenter: view.datacenter.to_owned(), default: asker.default() };
     let resolved = resolve(view.state, token, u64::from(view.unix_s) * 1000, &place)?;
     Some(Some(resolved.rights))
 }
@@ -215,7 +215,8 @@ fn add_address_records(
                 answer.answers.push(record_for_queried_name(ttl_s, RecordData::address(ip)));
             }
             Ok(_) => continue,
-            // A CNAME must be the only record of its name, so it is returned only if there are no addresses.
+            // Remember the first host name as a CNAME target. The CNAME is returned only if no instance yields an IP
+            // address record, because a CNAME must be the only record of its name.
             Err(_) => {
                 alias.get_or_insert_with(|| address.to_owned());
                 continue;
@@ -234,7 +235,8 @@ fn add_address_records(
     }
 }
 
-/// Whether this address is returned for a question of this kind. As in Consul, TXT questions return addresses.
+/// Whether the answer to a question of this kind includes `ip`. As in Consul, the answer to a TXT question includes
+/// addresses.
 pub(super) fn matches_address_type(kind: Kind, ip: IpAddr) -> bool {
     match kind {
         Kind::A => ip.is_ipv4(),

@@ -1,9 +1,11 @@
-//! The cacheable part of a service answer: the records that each instance contributes (its share).
+//! The cacheable part of a service answer. The records that one instance contributes to the answer are called a
+//! *share*.
 //!
 //! Shares stay valid until the service's index changes. Shuffling, deduplicating and trimming the shares gives the same
-//! result as [`super::answer()`]. Shares exist only for answers that depend solely on the service and the DNS settings,
-//! which excludes services without healthy instances and instances whose address is a host name. Large answers have no
-//! shares either: sampling a few instances for each question costs less than rebuilding all shares after each change.
+//! result as [`super::answer()`]. Shares exist only for answers that depend solely on the service and the DNS settings.
+//! A service therefore has no shares if it has no healthy instances, or if the address of an instance is a host name.
+//! Large answers have no shares either, because sampling a few instances for each question costs less than rebuilding
+//! all shares after each change.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -19,7 +21,8 @@ use crate::state::tables::{Index, ServiceName, fold_case};
 /// The maximum number of shares in one answer.
 const CACHEABLE_INSTANCES_MAX: usize = 128;
 
-/// A marker that a service's answer cannot be cached as shares. The marker is valid until the service changes.
+/// Records that a service's answer cannot be cached as per-instance records (shares). This marker is valid until the
+/// service changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UncacheableAnswer {
     /// The lowercase service name.
@@ -48,14 +51,14 @@ pub struct CacheableAnswer {
 pub struct InstanceRecords {
     /// The record for the answer section.
     pub answer: Record,
-    /// The additional records. The first record is for the target of the answer record.
+    /// The additional records. The first of them belongs to the target name that `answer` points to.
     pub behind: Vec<Record>,
     /// The deduplication key. If several shares have the same key, a client sees only the first one.
     pub same: usize,
 }
 
-/// Returns the shares for `asked_name` (lowercase, no trailing dot); `None` unless this is an A, AAAA or SRV question
-/// for a registered service.
+/// Returns the per-instance records (shares) for `asked_name` (lowercase, no trailing dot). Returns `None` unless the
+/// question is an A, AAAA or SRV question for a registered service.
 pub fn cacheable_answer(
     view: &View<'_>,
     asked_name: &str,

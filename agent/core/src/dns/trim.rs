@@ -1,9 +1,9 @@
 //! Trims an answer to the client's size limit.
 //!
-//! Records are in random order, so they are dropped from the end, along with the additional records that only the
-//! dropped records refer to. As in Consul, a trimmed answer has one additional record per name. CNAMEs that precede
-//! addresses are not counted as answers. An incomplete CNAME chain is useless, so a client whose chain was trimmed is
-//! told to retry over TCP.
+//! Records are dropped from the end, because their order is random. An additional record is dropped too if only dropped
+//! records refer to it. As in Consul, a trimmed answer has one additional record per name. CNAMEs that precede
+//! addresses are not counted as answers. If a CNAME chain is trimmed, the client is told to retry over TCP, because an
+//! incomplete chain is useless.
 
 use std::collections::BTreeMap;
 
@@ -32,7 +32,7 @@ impl SizeLimit {
     /// Returns the limit for a UDP query. `edns_bytes` is the payload size in its OPT record.
     pub fn udp(config: &DnsConfig, edns_bytes: Option<u16>) -> SizeLimit {
         let bytes_max = edns_bytes.map_or(PLAIN_UDP_BYTES_MAX, |bytes| usize::from(bytes).max(PLAIN_UDP_BYTES_MAX));
-        // A datagram holds less than 64 KiB.
+        // An IP packet holds less than 64 KiB, including up to 68 bytes of IP and UDP headers.
         let bytes_max = bytes_max.min(usize::from(u16::MAX) - 68);
         let limited = bytes_max == PLAIN_UDP_BYTES_MAX;
         let answers_max = if limited { config.udp_answer_limit.min(UDP_ANSWERS_MAX) } else { usize::MAX };
@@ -50,8 +50,8 @@ impl SizeLimit {
     }
 }
 
-/// Drops the records that exceed the size limit. `measure` returns the encoded packet size in bytes, and is called at
-/// most once for an answer that fits, and O(log n) times otherwise.
+/// Drops the records that exceed the size limit. `measure` returns the encoded packet size in bytes. `measure` is
+/// called at most once if the answer fits, and O(log n) times otherwise.
 pub fn trim(answer: &mut Answer, room: SizeLimit, config: &DnsConfig, mut measure: impl FnMut(&Answer) -> usize) {
     if !answer.trims {
         return;
@@ -59,7 +59,8 @@ pub fn trim(answer: &mut Answer, room: SizeLimit, config: &DnsConfig, mut measur
     let had = answer.answers.len();
     let aliases = answer.answers.iter().take_while(|record| matches!(record.data, RecordData::Cname(_))).count();
     let allowed = had.min(room.answers_max.saturating_add(aliases));
-    // Every record has a minimum size, so records that cannot possibly fit are never encoded.
+    // Every record has a minimum size, which limits how many records can fit. Drop the excess first, so that it is
+    // never encoded.
     let mut count = allowed.min(room.bytes_max / RECORD_BYTES_MIN);
     if count < had {
         *answer = keep_first_answers(answer, count);
@@ -83,7 +84,8 @@ pub fn trim(answer: &mut Answer, room: SizeLimit, config: &DnsConfig, mut measur
 
 /// Returns the first `count` answers and the additional records that they refer to.
 fn keep_first_answers(answer: &Answer, count: usize) -> Answer {
-    // A recursor may return a name in a different case than the CNAME that points to it.
+    // Index the records by lowercase name, because a recursor may use different letter case in a CNAME's target and in
+    // the target's own record.
     let mut behind: BTreeMap<String, &Record> = BTreeMap::new();
     for record in &answer.additionals {
         if let Owner::Name(name) = &record.owner {
@@ -165,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cname_chain_trimmed_by_size_sets_the_truncated_flag() {
+    fn the_truncated_flag_is_set_if_a_cname_chain_exceeds_the_size_limit() {
         for (fitting, expected) in [(7, (7, false)), (5, (5, true)), (2, (2, true))] {
             let room = SizeLimit { bytes_max: TEST_RECORD_BYTES * fitting, answers_max: usize::MAX };
             assert_eq!(trim_result(cname_chain_answer(), room, false), expected, "{fitting}");

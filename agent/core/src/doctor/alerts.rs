@@ -1,11 +1,12 @@
-//! Checks of a server's notifiers: stuck queues, and `notify` blocks that only other servers have.
+//! Checks a server's notifiers for stuck queues, and for `notify` blocks that are configured on other servers but not
+//! on this server.
 
 use super::Severity::{Critical, Warning};
 use super::{Facts, Findings, approximate_duration, join_first_names};
 use crate::alert::status::NotifierStatus;
 
-/// The age of the oldest message above which a queue counts as stuck.
-const STUCK_AFTER_MS: u64 = 10 * 60_000;
+/// A queue counts as stuck if its oldest message is older than this.
+const STUCK_QUEUE_AGE_MS: u64 = 10 * 60_000;
 
 pub(super) fn check_notifiers(facts: &Facts, findings: &mut Findings<'_>) {
     for status in &facts.notifiers {
@@ -21,7 +22,7 @@ pub(super) fn check_notifiers(facts: &Facts, findings: &mut Findings<'_>) {
         let age_ms = status.oldest_queued_at_ms.map_or(0, |at_ms| facts.now_ms.saturating_sub(at_ms));
         let (severity, problem) = if status.is_full {
             (Critical, format!("The queue of notifier {name} is full ({queued} messages)"))
-        } else if age_ms > STUCK_AFTER_MS {
+        } else if age_ms > STUCK_QUEUE_AGE_MS {
             let age = approximate_duration(age_ms);
             (Critical, format!("The queue of notifier {name} is stuck: its oldest message has waited for {age}"))
         } else if !last_error.is_empty() {

@@ -54,7 +54,8 @@ pub(super) fn check_quorum(facts: &Facts, findings: &mut Findings<'_>) {
 pub(super) fn check_failure_tolerance(facts: &Facts, findings: &mut Findings<'_>) {
     // If there is no leader, the quorum check has already reported that more serious problem.
     let Some(ServerStatus { voters, is_site, .. }) = facts.servers.iter().find_map(healthy_status) else { return };
-    // A site usually has one server, and its hub restores the desired state to a replacement.
+    // Do not warn about a site with a single server. That is the usual setup, and the hub restores the desired state on
+    // a replacement server.
     if *is_site && voters.len() == 1 {
         return;
     }
@@ -188,7 +189,8 @@ pub(super) fn check_clock(facts: &Facts, findings: &mut Findings<'_>) {
             findings.skip(format!("Server {address} is older than 0.7 and does not report its time."));
             continue;
         };
-        // Use the smallest offset that fits the measurement, so that a slow response is not mistaken for skew.
+        // Use the offset in the measured range that is closest to zero, so that a slow response is not mistaken for
+        // skew.
         let offset_ms = 0.max(*offset.start()).min(*offset.end());
         let skew_ms = offset_ms.unsigned_abs();
         if skew_ms > SKEW_WARNING_MS {

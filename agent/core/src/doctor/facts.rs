@@ -30,11 +30,12 @@ pub struct Facts {
     pub lacks_https_certificate: bool,
     /// The extent to which ACLs protect the API.
     pub acl: AclState,
-    /// The services and checks whose registration or update ACLs deny.
+    /// The services and checks that could not be registered or updated, because ACLs denied the request.
     pub denied_registrations: Vec<Failure>,
-    /// The node update and the deregistrations that ACLs deny to the agent token.
+    /// The node update and the deregistrations that failed because the agent token lacks permission.
     pub denied_agent_updates: Vec<Failure>,
-    /// The failed services that the agent keeps out of the catalog because ACLs deny their updates.
+    /// The failing services that the agent keeps out of the catalog, because ACLs prevent the agent from updating them
+    /// there.
     pub withdrawn_services: Vec<String>,
     /// Whether RPC peers are authenticated with TLS.
     pub verifies_rpc: bool,
@@ -103,8 +104,8 @@ pub struct ServerStatus {
     pub is_site: bool,
     /// The RPC addresses of the voters.
     pub voters: Vec<SocketAddr>,
-    /// How far the server's clock is ahead of the agent's, in milliseconds. The range is as wide as the round trip.
-    /// `None` for a server older than 0.7.
+    /// How far the server's clock is ahead of the agent's, in milliseconds. The value is a range, because the
+    /// measurement is uncertain by the round-trip time. `None` for a server older than 0.7.
     pub clock_offset_ms: Option<RangeInclusive<i64>>,
 }
 
@@ -136,9 +137,10 @@ pub struct Federation {
     pub offline_sites: Vec<String>,
     /// The number of devices that wait for approval at this hub.
     pub pending_devices: usize,
-    /// The client agents of sites that wait for approval, as `NODE.SITE`.
+    /// The client agents that are waiting for approval to join a site, each named as `NODE.SITE`.
     pub pending_clients: Vec<String>,
-    /// Whether this hub was restored, and sends its sites no desired state until an operator acts.
+    /// Whether this hub has stopped sending desired state to its sites because the hub was restored. Delivery resumes
+    /// only after an operator acts.
     pub is_delivery_on_hold: bool,
 }
 
@@ -193,7 +195,7 @@ pub enum CertificateSource {
     File,
     /// The agent renews the certificate halfway through its lifetime.
     BuiltInCa {
-        /// The validity period, including the backdating.
+        /// The validity period, including the time by which the CA backdates the certificate.
         validity_ms: u64,
     },
     /// The operator rotates the root of the mesh CA.

@@ -39,7 +39,8 @@ pub(super) fn check_disks(facts: &Facts, findings: &mut Findings<'_>) {
                 format!("The file system of {path} is read-only."),
                 "Check the kernel log for disk errors, and remount the file system or move the directory.",
             ),
-            // Space must be low in both relative and absolute terms, to suit small flash chips and large disks.
+            // Warn only if free space is low in both relative and absolute terms, so that the rule suits both small
+            // flash chips and large disks.
             Ok(Disk { path, free_bytes, total_bytes, .. }) if *free_bytes < (total_bytes / 10).min(2 << 30) => {
                 findings.add(
                     if *free_bytes < (total_bytes / 50).min(64 << 20) { Critical } else { Warning },

@@ -1,7 +1,8 @@
-//! The rules of `lictor doctor`: from [`Facts`] about one agent to a [`Report`] of problems and their remedies.
+//! The rules of `lictor doctor`, which turn [`Facts`] about one agent into a [`Report`] of problems and their remedies.
 //!
-//! The agent collects the facts itself, because reachability, clocks and disks must be measured on its host, wherever
-//! the command runs. The rules use the current state and no cumulative counters, so a fixed problem disappears.
+//! The agent collects the facts itself, because reachability, clocks and disks must be measured on the agent's host,
+//! even if the command runs on another host. The rules use only the current state and no cumulative counters, so a
+//! problem disappears from the report once it is fixed.
 
 mod alerts;
 mod cluster;
@@ -23,7 +24,7 @@ const LISTED_NAMES_MAX: usize = 10;
 
 type CheckFn = fn(&Facts, &mut Findings<'_>);
 
-/// Every check, by the name that reports and `-skip` use.
+/// All checks, each with the name that identifies it in reports and in the `-skip` flag.
 const CHECKS: [(&str, CheckFn); 18] = [
     ("quorum", cluster::check_quorum),
     ("failure-tolerance", cluster::check_failure_tolerance),
@@ -123,7 +124,7 @@ impl Findings<'_> {
     }
 }
 
-/// Joins the first few names, and counts the others.
+/// Joins the first few names, and appends the number of omitted names.
 fn join_first_names(names: &[String]) -> String {
     match names.len().saturating_sub(LISTED_NAMES_MAX) {
         0 => names.join(", "),
@@ -131,7 +132,7 @@ fn join_first_names(names: &[String]) -> String {
     }
 }
 
-/// Formats a duration in the largest unit that fits into it at least twice.
+/// Formats a duration in the largest unit that gives a value of at least 2.
 fn approximate_duration(ms: u64) -> String {
     let units = [(86_400_000, "days"), (3_600_000, "hours"), (60_000, "minutes"), (1000, "seconds")];
     let (unit, name) = units.into_iter().find(|(unit, _)| ms >= 2 * unit).unwrap_or((1, "ms"));

@@ -67,7 +67,7 @@ fn quorum_and_failure_tolerance_count_only_healthy_voters() {
 }
 
 #[test]
-fn a_site_may_have_a_single_server_but_not_two() {
+fn a_site_gets_a_failure_tolerance_warning_with_two_servers_but_not_with_a_single_server() {
     for (servers, expected) in [(1, &[][..]), (2, &[("failure-tolerance", Warning)])] {
         expect_problems(expected, |facts| {
             facts.servers = healthy_server_probes(servers);
@@ -157,7 +157,7 @@ fn a_backup_is_overdue_after_two_intervals() {
 }
 
 #[test]
-fn a_server_below_the_feature_level_is_named() {
+fn the_report_names_a_server_that_is_below_the_feature_level() {
     let report = expect_problems(&[("gossip", Critical)], |facts| facts.gossip.outdated_servers = vec!["s2".into()]);
     assert!(report.problems[0].message.ends_with("uses: s2."));
 }
@@ -189,7 +189,7 @@ fn a_notifier_is_reported_if_it_is_failing_stuck_or_missing_on_this_server() {
 }
 
 #[test]
-fn a_template_that_waits_for_vault_gets_a_vault_remedy() {
+fn the_remedy_mentions_the_vault_token_if_a_template_is_waiting_for_vault() {
     let waiting = WaitingTemplate { destination: "out".into(), data: "vault.read(a)".into(), needs_vault: true };
     let report = expect_problems(&[("templates", Warning)], |facts| facts.waiting_templates.push(waiting));
     assert!(report.problems[0].remedy.contains("Vault token"), "{report:#?}");

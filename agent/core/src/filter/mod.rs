@@ -14,7 +14,7 @@ mod schema;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use agent_compat::go::{RegexCompiler, StrconvError, int_literal, parse_bool, quote, strconv_error};
+use agent_compat::go::{RegexCompiler, StrconvError, parse_bool, parse_int_literal, quote, strconv_error};
 use regex::Regex;
 
 use crate::state::tables::ServiceAddress;
@@ -71,7 +71,7 @@ pub enum Value<'a> {
     AddressMap(&'a BTreeMap<String, ServiceAddress>),
     /// A list of records, of which only the length matters.
     Count(usize),
-    /// A selector's values for each record in a list. The filter passes if any of them matches.
+    /// The values of one selector, one for each record in a list. The filter passes if any value matches.
     Each(Vec<Value<'a>>),
     /// A field that is not set: empty, zero or false.
     Unset,
@@ -85,7 +85,7 @@ impl<'a> From<&'a str> for Value<'a> {
     }
 }
 
-/// A filter validated against a record family. The default matches everything.
+/// A filter that has been validated against a record family. The default filter matches every record.
 #[derive(Clone, Debug, Default)]
 pub struct Filter {
     root: Option<CompiledExpression>,
@@ -186,7 +186,7 @@ fn coerce_operand(leaf: &Shape, value: String, selector: &str) -> Result<Operand
         format!("Failed to coerce value {} for selector {}: {why}", quote(&value), quote(selector))
     };
     match leaf {
-        Shape::Int => int_literal(&value).map(Operand::Int).map_err(|fault| refuse("ParseInt", fault)),
+        Shape::Int => parse_int_literal(&value).map(Operand::Int).map_err(|fault| refuse("ParseInt", fault)),
         Shape::Bool => parse_bool(&value).map(Operand::Bool).ok_or_else(|| refuse("ParseBool", StrconvError::Syntax)),
         Shape::Untyped => Ok(Operand::Untyped(value)),
         Shape::Text | Shape::Strings | Shape::Map(_) | Shape::Record(_) | Shape::Records(_) => Ok(Operand::Text(value)),
@@ -251,7 +251,9 @@ fn value_passes(value: &Value<'_>, operator: Operator, operand: &Operand) -> boo
 fn equals(value: &Value<'_>, operand: &Operand) -> bool {
     match (value, operand) {
         (Value::Text(text), Operand::Text(wanted) | Operand::Untyped(wanted)) => text == wanted,
-        (Value::Int(number), Operand::Untyped(wanted)) => int_literal(wanted).is_ok_and(|wanted| wanted == *number),
+        (Value::Int(number), Operand::Untyped(wanted)) => {
+            parse_int_literal(wanted).is_ok_and(|wanted| wanted == *number)
+        }
         (Value::Bool(flag), Operand::Untyped(wanted)) => parse_bool(wanted) == Some(*flag),
         (Value::Unset, Operand::Untyped(wanted)) => matches!(wanted.as_str(), "" | "0" | "false"),
         (Value::Int(number), Operand::Int(wanted)) => number == wanted,

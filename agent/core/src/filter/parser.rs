@@ -65,7 +65,8 @@ impl Operator {
         }
     }
 
-    /// Returns Consul's result for a missing map key. The `matches` operator deliberately passes, as it does in Consul.
+    /// Whether a comparison with this operator is true if the map key is missing. The results are the same as in
+    /// Consul, so the `matches` operator deliberately yields true.
     pub(super) fn matches_missing_key(self) -> bool {
         match self {
             Operator::Equal | Operator::In | Operator::IsNotEmpty => false,
@@ -152,7 +153,7 @@ impl Parser<'_> {
                 return None;
             }
         }
-        // `not` may also be a selector, so backtrack one word at a time.
+        // The word `not` may also be a selector name. If the rest does not parse, backtrack by one `not` at a time.
         while let Some(start) = starts.pop() {
             if let Some((mut expression, after)) = self.parse_group(start) {
                 for _ in &starts {
@@ -182,10 +183,10 @@ impl Parser<'_> {
             if let Some((operator, after)) = self.parse_infix_operator(*after)
                 && let Some((value, after)) = self.parse_value(after)
             {
-                return Some((match_expression(path.clone(), operator, value), after));
+                return Some((new_match_expression(path.clone(), operator, value), after));
             }
             if let Some((operator, after)) = self.parse_suffix_operator(*after) {
-                return Some((match_expression(path.clone(), operator, String::new()), after));
+                return Some((new_match_expression(path.clone(), operator, String::new()), after));
             }
         }
         let (value, after) = match selected {
@@ -197,7 +198,7 @@ impl Parser<'_> {
             self.record_error(after, Some("match"), "Invalid selector");
             return None;
         };
-        Some((match_expression(path, operator, value), end))
+        Some((new_match_expression(path, operator, value), end))
     }
 
     /// Parses an operator between a selector and a value.
@@ -435,6 +436,6 @@ impl Parser<'_> {
     }
 }
 
-fn match_expression(path: Vec<String>, operator: Operator, value: String) -> Expression {
+fn new_match_expression(path: Vec<String>, operator: Operator, value: String) -> Expression {
     Expression::Match(Match { path, operator, value })
 }

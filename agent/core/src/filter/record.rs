@@ -200,7 +200,8 @@ fn select_json<'a>(json: &Json, path: &[String]) -> Value<'a> {
     }
 }
 
-/// Returns the value of an unset field. An absent list has no elements that could match.
+/// Returns the value of an unset field. For a field inside an absent list, the result is an empty list of values, so
+/// that no comparison is true.
 fn unset_value<'a>(path: &[String]) -> Value<'a> {
     let inside_list = matches!(path, [.., list, _] if list == "Upstreams" || list == "Paths");
     if inside_list || path.first().is_some_and(|head| head == "Upstreams" && path.len() > 1) {
@@ -209,8 +210,8 @@ fn unset_value<'a>(path: &[String]) -> Value<'a> {
     Value::Unset
 }
 
-/// Whether a key that a client wrote refers to the field `name`. Clients may write keys in any letter case and in
-/// snake_case.
+/// Whether the client-supplied key `written` refers to the field `name`. The comparison ignores letter case and
+/// underscores, because clients may use any case, including snake_case.
 fn same_key(written: &str, name: &str) -> bool {
     written
         .bytes()

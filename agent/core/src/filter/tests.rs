@@ -8,7 +8,7 @@ use super::*;
 use crate::state::tables::{Check, Node, Service, Status, Weights};
 
 #[test]
-fn results_match_those_recorded_from_consul() {
+fn the_filter_gives_the_same_results_as_a_recording_of_consul() {
     let world = RecordedCatalog::new();
     let mut family = RecordKind::Instances;
     let mut lines = include_str!("recorded.txt").lines().filter(|line| !line.starts_with('#'));
@@ -66,7 +66,7 @@ fn a_long_conjunction_is_parsed_without_recursion() {
 }
 
 #[test]
-fn proxy_selectors_read_the_raw_json_that_the_client_sent() {
+fn a_filter_on_proxy_fields_is_evaluated_against_the_raw_proxy_json() {
     let service = Service {
         proxy_json: r#"{"destination_service_name":"db","LocalServicePort":7,"Upstreams":[{"DestinationName":"u1"},
             {"DestinationName":"u2","LocalBindPort":6}],"Expose":{"Checks":true},"mode":"direct",

@@ -1,7 +1,8 @@
-//! What a token without `acl:write` may do with the items of revisions.
+//! Decides which items of a revision a token without `acl:write` may read or change.
 //!
-//! A site applies a revision with its own authority. The `fleet` rule therefore admits a change only if the token holds
-//! the permissions that the changed items need. The comparison ignores which sites exist, because more can join later.
+//! A site applies a revision with the site's own privileges, not the token's. The `fleet` ACL rule therefore allows a
+//! change only if the token also has the permissions that the changed items need. Revisions are compared without regard
+//! to which sites exist, because more sites can join later.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +18,7 @@ use crate::state::plugin::plugin_version_key;
 /// A permission that an item needs.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages document the variants")]
-pub enum Need {
+pub enum RequiredPermission {
     #[error("read on the key {0:?}")]
     ReadKey(String),
     #[error("write on the key {0:?}")]
@@ -40,19 +41,19 @@ pub enum Need {
     WriteAcls,
 }
 
-impl Need {
+impl RequiredPermission {
     fn is_met_by(&self, token: &Permissions) -> bool {
         match self {
-            Need::ReadKey(key) => token.allows(Access::Read, Resource::Key(key)),
-            Need::WriteKey(key) => token.allows(Access::Write, Resource::Key(key)),
-            Need::WriteKeyPrefix(prefix) => token.allows(Access::Write, Resource::KeyPrefix(prefix)),
-            Need::WriteService(name) => token.allows(Access::Write, Resource::Service(name)),
-            Need::ReadAllKeys => token.allows_all(Access::Read, |name| Resource::Key(name)),
-            Need::ReadAllServices => token.allows_all(Access::Read, |name| Resource::Service(name)),
-            Need::WriteAllServices => token.allows_all(Access::Write, |name| Resource::Service(name)),
-            Need::WriteAllNodes => token.allows_all(Access::Write, |name| Resource::Node(name)),
-            Need::ReadAcls => token.allows(Access::Read, Resource::Acl),
-            Need::WriteAcls => token.allows(Access::Write, Resource::Acl),
+            RequiredPermission::ReadKey(key) => token.allows(Access::Read, Resource::Key(key)),
+            RequiredPermission::WriteKey(key) => token.allows(Access::Write, Resource::Key(key)),
+            RequiredPermission::WriteKeyPrefix(prefix) => token.allows(Access::Write, Resource::KeyPrefix(prefix)),
+            RequiredPermission::WriteService(name) => token.allows(Access::Write, Resource::Service(name)),
+            RequiredPermission::ReadAllKeys => token.allows_all(Access::Read, |name| Resource::Key(name)),
+            RequiredPermission::ReadAllServices => token.allows_all(Access::Read, |name| Resource::Service(name)),
+            RequiredPermission::WriteAllServices => token.allows_all(Access::Write, |name| Resource::Service(name)),
+            RequiredPermission::WriteAllNodes => token.allows_all(Access::Write, |name| Resource::Node(name)),
+            RequiredPermission::ReadAcls => token.allows(Access::Read, Resource::Acl),
+            RequiredPermission::WriteAcls => token.allows(Access::Write, Resource::Acl),
         }
     }
 }
@@ -62,7 +63,7 @@ impl Need {
 #[expect(missing_docs, reason = "the messages document the variants")]
 pub enum ItemDenied {
     #[error("changing the {} {name:?} needs {need}", .kind.name())]
-    Change { kind: ItemKind, name: String, need: Need },
+    Change { kind: ItemKind, name: String, need: RequiredPermission },
     #[error(
         "the {} {name:?} has the same content as a stored item that the token may not read: grant read access to that \
         item, or change the content",
@@ -77,8 +78,9 @@ pub struct ItemAuthorizer<'a> {
     pub state: &'a State,
     /// The token's permissions.
     pub token: &'a Permissions,
-    /// Returns the permissions that a service or a check with this content needs. This crate cannot decode definitions.
-    pub definition_needs: fn(ItemKind, &[u8]) -> Vec<Need>,
+    /// Returns the permissions that a service or a check with this content needs. The caller supplies this function,
+    /// because this crate cannot decode definitions.
+    pub definition_needs: fn(ItemKind, &[u8]) -> Vec<RequiredPermission>,
 }
 
 impl ItemAuthorizer<'_> {
@@ -93,12 +95,13 @@ impl ItemAuthorizer<'_> {
         })
     }
 
-    /// Authorizes the content that a new revision refers to. Content is shared by digest, so a token could otherwise
-    /// copy a secret into an item that it may read.
+    /// Checks that the token may use the content that a new revision refers to. Items share content by digest, so
+    /// without this check a token could copy a secret into an item that the token may read.
     ///
     /// # Errors
-    /// The first new item whose content belongs only to items that the token may not read.
-    pub fn require_own_content(&self, new: &Revision) -> Result<(), ItemDenied> {
+    /// The content of a new item is already stored, but the token may not read any of the stored items that have this
+    /// content. The error names the first such new item.
+    pub fn authorize_content_reuse(&self, new: &Revision) -> Result<(), ItemDenied> {
         let mut new_items: BTreeSet<_> =
             new.items().map(|item| (item.content.digest, item.kind, item.name.clone())).collect();
         let wanted: BTreeSet<Digest> = new.items().map(|item| item.content.digest).collect();
@@ -116,7 +119,7 @@ impl ItemAuthorizer<'_> {
         }
     }
 
-    /// Whether a stored revision has an item with this content that the token may read.
+    /// Whether the token may read any item that has this content in a stored revision.
     pub fn may_read_content(&self, digest: &Digest) -> bool {
         let is_readable_copy = |item: &Item| item.content.digest == *digest && self.may_read(item);
         self.stored_revisions().any(|revision| revision.items().any(is_readable_copy))
@@ -131,31 +134,38 @@ impl ItemAuthorizer<'_> {
         item.content.size == 0 || self.unmet_need(item, Access::Read).is_none()
     }
 
-    /// Whether a template may give nodes a token with one of the hub's policies.
+    /// Whether a template might render a token that has one of the hub's policies, and so expose that token to nodes.
     fn may_render_tokens(&self, content: &BlobRef) -> bool {
-        // The JSON is encoded again, because an escape could hide the function's name.
+        // Parse and re-encode the JSON before searching it, because an escape sequence could hide the function's name.
         let json = self.state.blob(content).and_then(|bytes| serde_json::from_slice::<serde_json::Value>(&bytes).ok());
         json.is_none_or(|json| json.to_string().contains(POLICY_TOKEN_FUNCTION))
     }
 
-    /// Returns a permission that the token lacks. Definitions can contain credentials, so reading a definition needs the
-    /// same permissions as changing it.
-    fn unmet_need(&self, Item { kind, name, content }: &Item, access: Access) -> Option<Need> {
+    /// Returns the first permission that the token lacks for reading or writing the item, if any. Reading a definition
+    /// needs the same permissions as changing it, because definitions can contain credentials.
+    fn unmet_need(&self, Item { kind, name, content }: &Item, access: Access) -> Option<RequiredPermission> {
         let needs = match (kind, access) {
-            (ItemKind::Prefix, _) => vec![Need::WriteKeyPrefix(name.clone())],
-            (ItemKind::Key, Access::Write) => vec![Need::WriteKey(name.clone())],
-            (ItemKind::Key, _) => vec![Need::ReadKey(name.clone())],
-            (ItemKind::Policy, Access::Write) => vec![Need::WriteAcls],
-            (ItemKind::Policy, _) => vec![Need::ReadAcls],
+            (ItemKind::Prefix, _) => vec![RequiredPermission::WriteKeyPrefix(name.clone())],
+            (ItemKind::Key, Access::Write) => vec![RequiredPermission::WriteKey(name.clone())],
+            (ItemKind::Key, _) => vec![RequiredPermission::ReadKey(name.clone())],
+            (ItemKind::Policy, Access::Write) => vec![RequiredPermission::WriteAcls],
+            (ItemKind::Policy, _) => vec![RequiredPermission::ReadAcls],
             (ItemKind::Plugin | ItemKind::PluginFile | ItemKind::PluginSignature, _) => {
-                vec![Need::WriteKey(plugin_version_key(name))]
+                vec![RequiredPermission::WriteKey(plugin_version_key(name))]
             }
-            (ItemKind::Template, Access::Write) if self.may_render_tokens(content) => vec![Need::WriteAcls],
-            // A template reads with the node's token, and passes the data to a file and a command on the node.
-            (ItemKind::Template, _) => vec![Need::ReadAllKeys, Need::ReadAllServices, Need::WriteAllNodes],
+            (ItemKind::Template, Access::Write) if self.may_render_tokens(content) => {
+                vec![RequiredPermission::WriteAcls]
+            }
+            // A template needs these broad permissions, because it reads data with the node's token, and passes the
+            // data to a file and a command on the node.
+            (ItemKind::Template, _) => vec![
+                RequiredPermission::ReadAllKeys,
+                RequiredPermission::ReadAllServices,
+                RequiredPermission::WriteAllNodes,
+            ],
             (ItemKind::Service | ItemKind::Check, _) => match self.state.blob(content) {
                 Some(bytes) => (self.definition_needs)(*kind, &bytes),
-                None => vec![Need::WriteAcls],
+                None => vec![RequiredPermission::WriteAcls],
             },
         };
         needs.into_iter().find(|need| !need.is_met_by(self.token))
@@ -167,8 +177,9 @@ pub fn changes_policies(old: &Revision, new: &Revision) -> bool {
     changed_items(old, new).any(|item| item.kind == ItemKind::Policy)
 }
 
-/// Returns every version of each item that can differ between two revisions at some site. This includes the versions in
-/// unchanged assignments, because a changed override can hide or reveal them.
+/// Finds the items that can differ between two revisions at some site, and returns all versions of those items.
+/// Versions in unchanged assignments are included, because a site can switch to or from such a version when an
+/// overriding assignment changes.
 fn changed_items<'a>(old: &'a Revision, new: &'a Revision) -> impl Iterator<Item = &'a Item> {
     let mut changed = BTreeSet::new();
     for pair in changed_assignments(old, new) {
@@ -228,7 +239,7 @@ mod tests {
         work(ItemAuthorizer { state: &hub.state, token: &token, definition_needs: |_, _| Vec::new() })
     }
 
-    fn unmet_need(rules: &str, old: Vec<Assignment>, new: Vec<Assignment>) -> Option<Need> {
+    fn unmet_need(rules: &str, old: Vec<Assignment>, new: Vec<Assignment>) -> Option<RequiredPermission> {
         let (old, new) = (Revision::new(1, old), Revision::new(2, new));
         match with_authorizer(rules, &old, |authorizer| authorizer.require_change(&old, &new)) {
             Err(ItemDenied::Change { need, .. }) => Some(need),
@@ -237,12 +248,15 @@ mod tests {
     }
 
     #[test]
-    fn only_changed_items_need_permissions() {
+    fn permissions_are_required_only_for_changed_items() {
         let with =
             |value, rules| vec![assignment("all", &[(ItemKind::Key, "app/a", value), (ItemKind::Policy, "p", rules)])];
         assert_eq!(unmet_need(APP_KEYS, with("1", "old"), with("2", "old")), None);
-        assert_eq!(unmet_need("", with("1", "old"), with("2", "old")), Some(Need::WriteKey("app/a".into())));
-        assert_eq!(unmet_need(APP_KEYS, with("1", "old"), with("1", "new")), Some(Need::WriteAcls));
+        assert_eq!(
+            unmet_need("", with("1", "old"), with("2", "old")),
+            Some(RequiredPermission::WriteKey("app/a".into()))
+        );
+        assert_eq!(unmet_need(APP_KEYS, with("1", "old"), with("1", "new")), Some(RequiredPermission::WriteAcls));
     }
 
     #[test]
@@ -254,15 +268,15 @@ mod tests {
             vec![Assignment { name: "renamed".into(), ..old.clone() }],
             Vec::new(),
         ] {
-            assert_eq!(unmet_need(APP_KEYS, vec![old.clone()], new), Some(Need::WriteAcls));
+            assert_eq!(unmet_need(APP_KEYS, vec![old.clone()], new), Some(RequiredPermission::WriteAcls));
         }
     }
 
     #[test]
-    fn enabling_placeholder_expansion_for_a_key_requires_permission_to_write_it() {
+    fn write_access_to_a_key_is_required_to_enable_its_placeholders() {
         let old = assignment("all", &[(ItemKind::Key, "db/host", "${site}")]);
         let new = Assignment { expanded: vec![ExpandedItem::new(ItemKind::Key, "db/host".into())], ..old.clone() };
-        assert_eq!(unmet_need(APP_KEYS, vec![old], vec![new]), Some(Need::WriteKey("db/host".into())));
+        assert_eq!(unmet_need(APP_KEYS, vec![old], vec![new]), Some(RequiredPermission::WriteKey("db/host".into())));
     }
 
     #[test]
@@ -271,17 +285,17 @@ mod tests {
         let new = || vec![assignment("all", &[(ItemKind::Template, "/etc/a", PLAIN_TEMPLATE)])];
         assert_eq!(unmet_need(all, Vec::new(), new()), None);
         let with_exception = format!(r#"{all} key "secret" {{ policy = "deny" }}"#);
-        assert_eq!(unmet_need(&with_exception, Vec::new(), new()), Some(Need::ReadAllKeys));
+        assert_eq!(unmet_need(&with_exception, Vec::new(), new()), Some(RequiredPermission::ReadAllKeys));
     }
 
     #[test]
     fn a_template_that_renders_a_token_needs_acl_write() {
         let new = vec![assignment("all", &[(ItemKind::Template, "/etc/a", TOKEN_TEMPLATE)])];
-        assert_eq!(unmet_need("", Vec::new(), new), Some(Need::WriteAcls));
+        assert_eq!(unmet_need("", Vec::new(), new), Some(RequiredPermission::WriteAcls));
     }
 
     #[test]
-    fn a_token_can_keep_but_not_copy_an_item_that_it_cannot_read() {
+    fn a_token_may_keep_an_unreadable_item_but_may_not_copy_its_content() {
         let with = |value| {
             Revision::new(
                 1,
@@ -293,9 +307,9 @@ mod tests {
                 ["1", "secret"].map(|text| authorizer.may_read_content(&Digest::of(text.as_bytes()))),
                 [true, false]
             );
-            assert_eq!(authorizer.require_own_content(&with("2")), Ok(()));
+            assert_eq!(authorizer.authorize_content_reuse(&with("2")), Ok(()));
             let denied = ItemDenied::CopiedContent { kind: ItemKind::Key, name: "app/a".into() };
-            assert_eq!(authorizer.require_own_content(&with("secret")), Err(denied));
+            assert_eq!(authorizer.authorize_content_reuse(&with("secret")), Err(denied));
         });
     }
 }

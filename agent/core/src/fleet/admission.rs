@@ -1,7 +1,7 @@
 //! Decides whether a device may connect as a site.
 //!
-//! Every device of a fleet may hold the same invitation, so an invitation is never enough to claim a site name that is
-//! or was in use. Only a valid invitation or ticket causes a write.
+//! An invitation alone is never enough to claim a site name that is or was in use, because every device of a fleet may
+//! hold the same invitation. A request causes a write only if it has a valid invitation or ticket.
 
 use std::net::SocketAddr;
 
@@ -17,7 +17,8 @@ use crate::state::tables::{DocumentOp, UnixMs};
 /// The maximum number of devices that may wait for approval under one site name.
 pub(super) const PENDING_DEVICES_MAX: usize = 4;
 
-/// Why the hub rejects a site. It is sent to the site, so new variants must be appended at the end.
+/// Why the hub rejects a site. The value is serialized and sent to the site, so new variants must be appended at the
+/// end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Rejection {
     /// The site's name or description is invalid.
@@ -70,7 +71,7 @@ pub enum Rejection {
     Duplicate,
 }
 
-/// A device whose TLS chain was verified with `ca` for the name in `hello`.
+/// A device that requests admission. Its TLS chain has been verified against `ca` for the site name in `hello`.
 #[derive(Clone, Copy, Debug)]
 pub struct Applicant<'a> {
     /// The device's handshake.
@@ -79,7 +80,7 @@ pub struct Applicant<'a> {
     pub ca: &'a PinnedCa,
     /// The device's address.
     pub address: SocketAddr,
-    /// Whether the site name belongs to another datacenter, which may not be recorded in the replicated state.
+    /// Whether the site name belongs to another datacenter. The replicated state may have no record of that datacenter.
     pub is_name_reserved: bool,
 }
 
@@ -111,7 +112,7 @@ pub fn decide(state: &State, applicant: Applicant<'_>, now_ms: UnixMs) -> Result
     let mut record = load_or_new(state, &hello.site);
     let site = &mut record.content.known;
     if site.admits(ca) {
-        let Some(lost) = newly_found_lost_labels(state, site, applicant) else { return Ok(Decision::Accept) };
+        let Some(lost) = detect_lost_labels(state, site, applicant) else { return Ok(Decision::Accept) };
         site.lost_labels = Some(lost);
         return Ok(Decision::Write(vec![save(&hello.site, &record)]));
     }
@@ -136,7 +137,7 @@ pub fn decide(state: &State, applicant: Applicant<'_>, now_ms: UnixMs) -> Result
     let device = Device { ca: ca.clone(), external_ca, invitation, server, address, since_ms: now_ms };
     let (needs_labels, labels) = (labels.is_none(), labels.unwrap_or_default());
     if record.index == 0 {
-        // The operator sees these labels before approving the device.
+        // Store the labels at once, so that the operator sees them before approving the device.
         site.labels.clone_from(&labels);
     }
     if record.index == 0 && !needs_approval {
@@ -149,9 +150,10 @@ pub fn decide(state: &State, applicant: Applicant<'_>, now_ms: UnixMs) -> Result
     Ok(Decision::Write([save(&hello.site, &record)].into_iter().chain(invitation_update).collect()))
 }
 
-/// Compares the labels of a restored hub with those in a site's ticket. Only the first handshake after the restore can
-/// show a difference, because it replaces the ticket.
-fn newly_found_lost_labels(state: &State, site: &Site, applicant: Applicant<'_>) -> Option<LostLabels> {
+/// Detects labels that were lost when the hub was restored. Returns the labels in the site's ticket if they differ from
+/// the site's stored labels. Only the first handshake after the restore can reveal a difference, because each handshake
+/// replaces the ticket.
+fn detect_lost_labels(state: &State, site: &Site, applicant: Applicant<'_>) -> Option<LostLabels> {
     let restored_ms = state.delivery_hold()?.since_ms;
     let labels = state.verify_site_ticket(&applicant.hello.site, applicant.ca, &applicant.hello.ticket)?.labels?;
     let is_new = labels != site.labels && site.labels_before_restore(restored_ms).is_none();
@@ -190,7 +192,8 @@ fn redeem_invitation(
 }
 
 /// Validates an admission ticket. A site needs its ticket if the hub was restored from a backup that predates the
-/// site's admission. The site may also have been removed after that backup, so it needs approval.
+/// site's admission. A site that relies on its ticket for admission always needs approval, because the site may have
+/// been removed after that backup.
 fn redeem_ticket(state: &State, hello: &Hello, ca: &PinnedCa) -> Result<AdmissionTerms, Rejection> {
     let ticket = state.verify_site_ticket(&hello.site, ca, &hello.ticket).ok_or(Rejection::NotInvited)?;
     Ok(AdmissionTerms { labels: ticket.labels, needs_approval: true, invitation_update: None })

@@ -21,7 +21,8 @@ pub const UPDATE_BYTES_MAX: usize = 16 << 20;
 const INLINE_BYTES_MAX: u64 = 4 << 10;
 const INLINE_TOTAL_BYTES_MAX: u64 = 64 << 10;
 
-/// The maximum number of chunks in one fetch request. Within the fetch limits, a response fits into one Raft command.
+/// The maximum number of chunks in one fetch request. This limit and `FETCH_BYTES_MAX` ensure that the response fits
+/// into one Raft command.
 pub const FETCH_CHUNKS_MAX: usize = 30;
 /// The maximum total size of the chunks in one fetch request. See [`FETCH_CHUNKS_MAX`].
 pub const FETCH_BYTES_MAX: usize = 256 << 10;
@@ -29,8 +30,8 @@ pub const FETCH_BYTES_MAX: usize = 256 << 10;
 /// The item contents that were inlined in an update, by digest.
 pub type InlineContents = BTreeMap<Digest, Vec<u8>>;
 
-/// Identifies a bundle. A revision number is not enough: labels change, and a restored hub of version 0.7 reuses
-/// numbers.
+/// Identifies a bundle. A revision number is not enough, because the bundle also depends on the site's labels, and a
+/// restored hub of version 0.7 reuses revision numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct BundleVersion {
     /// The revision.
@@ -88,7 +89,7 @@ impl Update {
         }
     }
 
-    /// An update that leaves the bundle with this version as it is, and only carries new [`Terms`].
+    /// An update that only carries new [`Terms`]. The bundle stays at `version`.
     pub fn unchanged(version: BundleVersion) -> Update {
         Update { target: version, removed: Some(Vec::new()), changed: Vec::new() }
     }
@@ -125,12 +126,12 @@ impl Update {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Terms {
-    /// Identifies the rollout that assigns the bundle, or zero. A site that has given up on a bundle tries it again for
-    /// another rollout.
+    /// Identifies the rollout that assigns the bundle, or is zero. A site that has given up on a bundle retries the
+    /// bundle if a different rollout assigns it.
     #[serde(skip_serializing_if = "is_default")]
     pub rollout: u64,
-    /// The rollout's timeout in seconds, from which the site derives when it reverts the bundle. Zero selects the
-    /// site's default.
+    /// The rollout's timeout in seconds. The site uses it to compute the deadline for reverting the bundle. Zero
+    /// selects the site's default.
     #[serde(skip_serializing_if = "is_default")]
     pub timeout_seconds: u64,
     /// The blobs of an upcoming bundle, which the site stores ahead of its maintenance window.

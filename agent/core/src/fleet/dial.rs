@@ -23,20 +23,22 @@ const UNREACHABLE_DELAY_LIMITS: [(Duration, Duration); 3] = [
 /// The maximum retry delay after a rejection.
 const REJECTED_DELAY_MAX: Duration = Duration::from_secs(15 * 60);
 
-/// A server that reports the lack of a leader within this time has not waited for one.
-const IMMEDIATE_REFUSAL_TIME: Duration = Duration::from_secs(5);
+/// The time limit for an *immediate refusal*, in which a server responds that it has no leader without first waiting
+/// for one to be elected.
+const IMMEDIATE_REFUSAL_LATENCY_MAX: Duration = Duration::from_secs(5);
 
-/// The number of immediate refusals after which the whole hub probably has no leader. Five servers keep their leader if
-/// two are isolated.
+/// After more than this many immediate refusals, the whole hub probably has no leader. Up to two refusals may come from
+/// isolated servers, because a hub of five servers keeps its leader if two are isolated.
 const IMMEDIATE_REFUSALS_MAX: u32 = 2;
 
-/// The extra delay after each further immediate refusal. It replaces the server's wait for a leader, so that a hub
-/// without a quorum gets no more handshakes than a hub that is starting.
+/// The extra delay after each immediate refusal beyond `IMMEDIATE_REFUSALS_MAX`. The site waits because the server did
+/// not wait for a leader. As a result, a hub without a quorum gets no more handshakes than a hub that is starting.
 const LEADERLESS_DELAY: Duration = Duration::from_secs(10);
 
-/// How long servers are avoided after the last of them has failed to admit the site. Without a limit, enough dead
-/// addresses could use up every attempt before it reaches a server that has recovered.
-const AVOIDANCE_TIME: Duration = Duration::from_secs(120);
+/// How long the site keeps trying the servers in `AvoidedServers` last, counted from the most recent time that a server
+/// failed to admit the site. Without this limit, dead addresses could use up every attempt before the site tries an
+/// avoided server that has recovered.
+const SERVER_AVOIDANCE_PERIOD: Duration = Duration::from_secs(120);
 const AVOIDED_SERVERS_MAX: usize = 16;
 
 /// How a connection attempt ended.
@@ -68,7 +70,7 @@ pub struct HubSchedule {
     /// Immediate refusals since the last connection.
     refusals: u32,
     outage_start: Option<Instant>,
-    /// When the last connection ended, even if that connection was very short.
+    /// When the last connection ended. Very short connections also count.
     last_closed: Option<Instant>,
 }
 
@@ -90,8 +92,8 @@ impl HubSchedule {
 
     /// The address for the next attempt; `None` if the list is empty.
     pub fn address<'a>(&mut self, addresses: &'a [String]) -> Option<&'a String> {
-        // Once all addresses have failed, the uplink is probably down, so every second attempt uses the address that
-        // last worked.
+        // Once all addresses have failed, the uplink is probably down. Attempts then alternate between the address that
+        // last worked and the next address in the list.
         self.is_returning = self.failures as usize > addresses.len() && !self.is_returning && self.responsive.is_some();
         if !self.is_returning {
             self.cursor = self.cursor.wrapping_add(1);
@@ -115,8 +117,8 @@ impl HubSchedule {
         if matches!(outcome, Outcome::Rejected | Outcome::Closed(_)) {
             self.responsive = Some(self.position());
         }
-        // A short connection normally does not count as the end of an outage. Otherwise, a site with a flapping uplink
-        // would never back off.
+        // A short connection ends an outage only if it is the first connection in a day. If every short connection
+        // ended an outage, a site with a flapping uplink would never back off.
         let is_first_in_a_day = self.last_closed.is_none_or(|closed| now.saturating_since(closed) >= DAY);
         if matches!(outcome, Outcome::Closed(_)) {
             (self.last_closed, self.refusals) = (Some(now), 0);
@@ -142,7 +144,7 @@ impl HubSchedule {
 
     /// Counts `outcome` if it is an immediate refusal, and returns the extra delay for it.
     fn record_refusal(&mut self, outcome: Outcome) -> Duration {
-        if !matches!(outcome, Outcome::Unavailable(waited) if waited < IMMEDIATE_REFUSAL_TIME) {
+        if !matches!(outcome, Outcome::Unavailable(waited) if waited < IMMEDIATE_REFUSAL_LATENCY_MAX) {
             return Duration::ZERO;
         }
         self.refusals = self.refusals.saturating_add(1);
@@ -151,7 +153,7 @@ impl HubSchedule {
 }
 
 /// The hub servers that have recently completed a transport handshake, but have not decided whether to admit the site.
-/// The site tries them after the other addresses of a DNS name.
+/// When a DNS name has several addresses, the site tries these servers last.
 #[derive(Clone, Debug, Default)]
 pub struct AvoidedServers {
     servers: Vec<IpAddr>,
@@ -173,7 +175,7 @@ impl AvoidedServers {
 
     /// The canonical addresses of the servers, with the most recent failure last.
     pub fn list(&self, now: Instant) -> &[IpAddr] {
-        let is_recent = self.last_recorded.is_some_and(|at| now.saturating_since(at) < AVOIDANCE_TIME);
+        let is_recent = self.last_recorded.is_some_and(|at| now.saturating_since(at) < SERVER_AVOIDANCE_PERIOD);
         if is_recent { self.servers.as_slice() } else { &[] }
     }
 }
@@ -210,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn dial_attempts_back_off_whether_the_hub_is_unreachable_or_disconnects_at_once() {
+    fn an_unreachable_hub_and_an_immediate_disconnect_cause_the_same_backoff() {
         for outcome in [Outcome::Unreachable, Outcome::Closed(Duration::ZERO)] {
             assert!((290..310).contains(&count_attempts_within(1, outcome)));
             assert_eq!(count_attempts_within(72, outcome) - count_attempts_within(48, outcome), 384);
@@ -219,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn a_site_that_has_moved_to_a_server_tries_the_next_one_after_losing_it() {
+    fn a_site_dials_the_next_address_after_losing_the_selected_server() {
         let (mut schedule, addresses) = (HubSchedule::new(0), ["a", "b", "c"].map(String::from));
         schedule.select(&addresses, "b");
         schedule.record_outcome(Instant::START, Outcome::Closed(MINUTE), 0);
@@ -229,15 +231,16 @@ mod tests {
     #[test]
     fn a_site_retries_quickly_after_two_immediate_refusals_and_slowly_after_more() {
         let mut schedule = HubSchedule::new(0);
-        let (immediate, late) = (Outcome::Unavailable(Duration::ZERO), Outcome::Unavailable(IMMEDIATE_REFUSAL_TIME));
+        let (immediate, late) =
+            (Outcome::Unavailable(Duration::ZERO), Outcome::Unavailable(IMMEDIATE_REFUSAL_LATENCY_MAX));
         let delays = [immediate, immediate, immediate, late, immediate, Outcome::Closed(MINUTE), immediate]
             .map(|outcome| schedule.record_outcome(Instant::START, outcome, 0).as_millis());
         assert_eq!(delays, [500, 1_000, 12_000, 2_500, 12_500, 500, 1_000]);
     }
 
     #[test]
-    fn servers_are_avoided_in_the_order_of_their_last_failure_and_only_for_a_while() {
-        let (mut avoided, later) = (AvoidedServers::default(), Instant::START + AVOIDANCE_TIME);
+    fn the_list_of_avoided_servers_is_ordered_by_last_failure_and_its_entries_expire() {
+        let (mut avoided, later) = (AvoidedServers::default(), Instant::START + SERVER_AVOIDANCE_PERIOD);
         let server = |number: u8| IpAddr::from([192, 0, 2, number]);
         for address in [server(1), server(2), "::ffff:192.0.2.1".parse().unwrap()] {
             avoided.record(Instant::START, address);
@@ -251,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lasting_connection_resets_the_backoff() {
+    fn the_backoff_is_reset_after_a_long_lived_connection() {
         let mut schedule = HubSchedule::new(0);
         (0..30).for_each(|_| _ = schedule.record_outcome(Instant::START, Outcome::Rejected, 0));
         let delays =

@@ -1,35 +1,39 @@
-//! Decides when a site leaves a silent hub server for another one.
+//! Decides when a site switches from an unresponsive hub server to another server of the same hub.
 //!
-//! Silence alone does not tell a dead server from an outage of the site's uplink, and a QUIC connection survives a
-//! short outage for free. The site therefore dials another server while it keeps its connection. It moves only if that
-//! server responds, and the old one then still does not.
+//! From silence alone, a site cannot distinguish a dead server from an outage of its uplink, and a QUIC connection
+//! survives a short outage at no cost. The site therefore keeps its connection while it dials another server; this
+//! attempt is called a search. The site moves only if the other server responds and the old server remains silent
+//! afterward.
 //!
 //! ```text
 //! Idle --a keepalive is due--> Overdue --> Searching --a server responds--> Confirming --> Action::Move
 //!                                 ^------------' none responds
 //! ```
 //!
-//! Any packet on the connection leads back to `Idle`, in which nothing is sent.
+//! Any packet received on the connection resets the state to `Idle`. In that state, the failover logic sends nothing.
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
-/// The time between two checks of a working connection. It also spreads the sites of a dead server over time.
+/// The time between two checks of a working connection. When a server dies, this interval also spreads the
+/// reconnections of its sites over time.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The time between two keepalives on a silent connection. QUIC's own retransmissions become too rare to notice the end
-/// of an outage.
+/// The time between two keepalives on a silent connection. The site repeats keepalives because QUIC's own
+/// retransmissions become too infrequent to detect the end of an outage.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The same after another server has responded. It is short, because the new connection holds a handshake slot there.
+/// The time between two keepalives on a silent connection after another server has responded. This time is short,
+/// because the new connection holds a handshake slot at the other server.
 const CONFIRMATION_INTERVAL: Duration = Duration::from_millis(300);
 
-/// The number of checks after a keepalive was due, until the site repeats it, and until the site dials another server.
+/// The site repeats an unanswered keepalive after `CHECKS_BEFORE_RETRY` checks, and dials another server after
+/// `CHECKS_BEFORE_SEARCH` checks. Both counts start when the keepalive was due.
 const CHECKS_BEFORE_RETRY: u32 = 2;
 const CHECKS_BEFORE_SEARCH: u32 = 5;
 
 /// The number of keepalives that the old server must leave unanswered after another server has responded.
-const CONFIRMATIONS: u32 = 2;
+const CONFIRMATION_KEEP_ALIVES: u32 = 2;
 
 /// What a site must do after a check of its connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,7 +44,8 @@ pub enum Action {
     Wait,
     /// Send a keepalive.
     SendKeepAlive,
-    /// Dial another server, and pass the result to [`Failover::record_search`]. The value counts the earlier searches.
+    /// Dial another server, and pass the result to [`Failover::record_search`]. The value is the number of earlier
+    /// searches.
     Search(usize),
     /// Close the connection, and use the one that the search has opened.
     Move,
@@ -77,7 +82,8 @@ impl Failover {
         }
     }
 
-    /// Records whether the connection has received anything since the previous check.
+    /// Returns the site's next action. `has_received` is whether the connection has received anything since the
+    /// previous check.
     pub fn check(&mut self, has_received: bool) -> Action {
         if has_received {
             *self = Failover::new(self.keep_alive);
@@ -94,7 +100,7 @@ impl Failover {
             }
             Phase::Overdue { .. } => (Phase::Searching, Action::Search(self.searches)),
             Phase::Searching => (Phase::Searching, Action::SendKeepAlive),
-            Phase::Confirming { keep_alives: CONFIRMATIONS } => (self.phase, Action::Move),
+            Phase::Confirming { keep_alives: CONFIRMATION_KEEP_ALIVES } => (self.phase, Action::Move),
             Phase::Confirming { keep_alives } => {
                 (Phase::Confirming { keep_alives: keep_alives + 1 }, Action::SendKeepAlive)
             }
@@ -110,12 +116,13 @@ impl Failover {
     }
 }
 
-/// Returns the address for a site's search number `search`, after its connection to `dialed` has gone silent. `random`
-/// spreads the sites over the remaining servers, and must be the same for all searches of one connection.
+/// Returns the address to dial after the site's connection to `dialed` has gone silent. `search` is the number of
+/// earlier searches. `random` selects the server to try first, so that the sites do not all move to the same server.
+/// Pass the same `random` for all searches of one connection.
 ///
-/// Other hosts come first, and then `dialed`, which may be a name or a load balancer for several servers. Another port
-/// of the same name comes last, because it may accept only TCP.
-pub fn search_address<'a>(addresses: &'a [String], dialed: &str, random: u64, search: usize) -> Option<&'a String> {
+/// The addresses of other hosts come first. `dialed` comes next, because it may be a DNS name or a load balancer for
+/// several servers. Another port of the same DNS name comes last, because that port may accept only TCP.
+pub fn address_for_search<'a>(addresses: &'a [String], dialed: &str, random: u64, search: usize) -> Option<&'a String> {
     let mut others: Vec<&String> = addresses.iter().filter(|address| *address != dialed).collect();
     let is_name = dialed.parse::<SocketAddr>().is_err();
     let same_name: Vec<&String> = others.extract_if(.., |address| is_name && host(address) == host(dialed)).collect();
@@ -136,8 +143,9 @@ mod tests {
     const KEEP_ALIVE: Duration = Duration::from_secs(25);
     const ROUND_TRIP: Duration = Duration::from_millis(50);
 
-    /// Checks a silent connection until `is_last` selects an action. Returns the milliseconds that have passed.
-    fn stay_silent(failover: &mut Failover, round_trip: Duration, is_last: impl Fn(Action) -> bool) -> u128 {
+    /// Checks a silent connection repeatedly until `is_last` returns `true` for the resulting action. Returns the
+    /// elapsed milliseconds.
+    fn stay_silent_until(failover: &mut Failover, round_trip: Duration, is_last: impl Fn(Action) -> bool) -> u128 {
         let mut elapsed = failover.check_delay(round_trip);
         while !is_last(failover.check(false)) {
             elapsed += failover.check_delay(round_trip);
@@ -145,28 +153,31 @@ mod tests {
         elapsed.as_millis()
     }
 
-    fn searching() -> Failover {
+    fn searching_failover() -> Failover {
         let mut failover = Failover::new(KEEP_ALIVE);
-        stay_silent(&mut failover, ROUND_TRIP, |action| action == Action::Search(0));
+        stay_silent_until(&mut failover, ROUND_TRIP, |action| action == Action::Search(0));
         failover
     }
 
     #[test]
     fn nothing_is_sent_until_a_keepalive_has_stayed_unanswered_for_2_seconds() {
-        assert_eq!(stay_silent(&mut Failover::new(KEEP_ALIVE), ROUND_TRIP, |action| action != Action::Wait), 27_000);
+        assert_eq!(
+            stay_silent_until(&mut Failover::new(KEEP_ALIVE), ROUND_TRIP, |action| action != Action::Wait),
+            27_000
+        );
     }
 
     #[test]
-    fn the_search_starts_5_seconds_after_an_unanswered_keepalive_and_later_on_a_slow_path() {
+    fn the_server_search_starts_5_seconds_after_a_lost_keepalive_or_later_if_latency_is_high() {
         let started_ms = [ROUND_TRIP, Duration::from_secs(2)].map(|round_trip| {
-            stay_silent(&mut Failover::new(KEEP_ALIVE), round_trip, |action| action == Action::Search(0))
+            stay_silent_until(&mut Failover::new(KEEP_ALIVE), round_trip, |action| action == Action::Search(0))
         });
         assert_eq!(started_ms, [30_000, 45_000]);
     }
 
     #[test]
-    fn a_site_moves_after_another_server_has_responded_and_two_more_keepalives_were_lost() {
-        let mut failover = searching();
+    fn a_site_fails_over_if_another_server_responds_and_two_more_keepalives_are_lost() {
+        let mut failover = searching_failover();
         failover.record_search(true);
         assert_eq!(
             [(); 3].map(|()| failover.check(false)),
@@ -175,16 +186,16 @@ mod tests {
     }
 
     #[test]
-    fn a_site_stays_if_its_outage_ends_during_the_search() {
-        let mut failover = searching();
+    fn a_site_does_not_fail_over_if_the_outage_ends_during_the_server_search() {
+        let mut failover = searching_failover();
         failover.record_search(true);
         assert_eq!([false, true].map(|received| failover.check(received)), [Action::SendKeepAlive, Action::Stay]);
-        assert_eq!(stay_silent(&mut failover, ROUND_TRIP, |action| action != Action::Wait), 27_000);
+        assert_eq!(stay_silent_until(&mut failover, ROUND_TRIP, |action| action != Action::Wait), 27_000);
     }
 
     #[test]
     fn a_site_keeps_its_connection_while_no_server_responds() {
-        let mut failover = searching();
+        let mut failover = searching_failover();
         for search in 1..10 {
             assert_eq!([(); 7].map(|()| failover.check(false)), [Action::SendKeepAlive; 7]);
             failover.record_search(false);
@@ -194,11 +205,11 @@ mod tests {
     }
 
     #[test]
-    fn searches_start_at_a_random_other_host_and_cover_all_addresses() {
+    fn the_server_search_begins_at_a_random_different_host_and_tries_every_address() {
         let addresses = ["a", "a:443", "b", "c"].map(String::from);
         let order =
-            |random| [0, 1, 2, 3].map(|search| search_address(&addresses, "a", random, search).unwrap().as_str());
+            |random| [0, 1, 2, 3].map(|search| address_for_search(&addresses, "a", random, search).unwrap().as_str());
         assert_eq!([0, 1].map(order), [["b", "c", "a", "a:443"], ["c", "b", "a", "a:443"]]);
-        assert_eq!(search_address(&[], "a", 0, 0), None);
+        assert_eq!(address_for_search(&[], "a", 0, 0), None);
     }
 }

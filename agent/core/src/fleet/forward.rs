@@ -1,7 +1,8 @@
 //! The rules of `site forward`: which TCP ports of a site its hub may reach, and for how long.
 //!
-//! A hub can write a site's catalog, so names are resolved only through gossip. A site answers with a [`Refusal`]
-//! instead of text, so it cannot write to the hub's log or to an operator's terminal.
+//! A site resolves node names only through gossip and not through its catalog, because the hub can write to that
+//! catalog. A site responds with a [`Refusal`] instead of free text, so that the site cannot inject text into the hub's
+//! log or an operator's terminal.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -18,7 +19,7 @@ use crate::acl::{Access, Default as DefaultPolicy, Permissions, Resource};
 /// The protocol in the `Upgrade` header of the HTTP request.
 pub const UPGRADE_PROTOCOL: &str = "lictor-forward";
 
-/// The time limit of a request that names none.
+/// The time limit for a request that does not specify one.
 pub const TIME_LIMIT_DEFAULT: Duration = Duration::from_secs(3600);
 
 /// The longest time for which a connection stays open.
@@ -38,7 +39,7 @@ pub const UNUSUAL_PORTS_TAG: &str = "ports";
 
 const HOST_BYTES_MAX: usize = 255;
 
-/// Why a connection was not forwarded. It is sent between agents, so variants are only appended.
+/// Why a connection was not forwarded. This enum is sent between agents, so new variants must be appended at the end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages document the variants")]
 pub enum Refusal {
@@ -122,7 +123,7 @@ impl Target {
         }
         let is_name = (1..=HOST_BYTES_MAX).contains(&host.len())
             && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || punctuation.contains(&byte));
-        // `192.168.1.*` would look like a network, but match no address.
+        // Reject a name such as `192.168.1.*`, which looks like a network but would match no address.
         let is_network = host.contains('.') && host.bytes().all(|byte| byte.is_ascii_digit() || b".*".contains(&byte));
         (is_name && !is_network).then(|| Target { host: Host::Node(host.to_ascii_lowercase()), port })
     }
@@ -198,10 +199,10 @@ impl ForwardRequest {
         self.requested_time_limit.min(TIME_LIMIT_MAX)
     }
 
-    /// Authorizes the request at a site with this `wan.hub_policy`.
+    /// Authorizes the request at the site. `hub_policy` is the site's `wan.hub_policy` setting.
     ///
     /// # Errors
-    /// The policy does not grant `forward`. Without a policy, the hub has not authenticated the operator.
+    /// The policy does not grant `forward`, or there is no policy and the hub has not authenticated the operator.
     pub fn authorize(&self, hub_policy: Option<&[Rule]>) -> Result<(), Refusal> {
         let Some(rules) = hub_policy else {
             return if self.accessor.is_empty() { Err(Refusal::Unauthenticated) } else { Ok(()) };
@@ -211,7 +212,7 @@ impl ForwardRequest {
     }
 }
 
-/// The settings of a site's server that decide which targets it connects to. The default allows none.
+/// The settings that determine which targets a site's server may connect to. The default allows no target.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ForwardPolicy {
     /// `fleet.forward`.
@@ -250,7 +251,7 @@ impl ForwardPolicy {
         // Another agent on this host may listen on any of the host's addresses.
         let is_at_target =
             |agent: &Member| address_of(agent) == address || is_local(address) && is_local(address_of(agent));
-        // Agents of version 0.7 do not advertise their API ports, which are assumed to equal this agent's.
+        // Agents of version 0.7 do not advertise their API ports, so assume that they use the same ports as this agent.
         if DEFAULT_AGENT_PORTS.contains(&port)
             || members.iter().any(|agent| advertises_port(agent, port) && is_at_target(agent))
             || self.agent_ports.contains(&port) && (is_node || is_local(address))
@@ -267,7 +268,8 @@ fn address_of(member: &Member) -> IpAddr {
     member.profile.address.ip().to_canonical()
 }
 
-/// A node whose agent is down keeps its last address, because such a node is the one that needs repair.
+/// Returns the address of a node. A node whose agent is down resolves to its last address, because such a node is the
+/// one that needs repair.
 fn address_of_node(name: &str, members: &[Member]) -> Result<IpAddr, Refusal> {
     let named = members.iter().filter(|member| member.profile.name.eq_ignore_ascii_case(name));
     let node = named.min_by_key(|member| member.status != Status::Alive).ok_or(Refusal::UnknownNode)?;
@@ -284,7 +286,8 @@ fn advertises_port(member: &Member, port: u16) -> bool {
     member.profile.address.port() == port || lists.any(|list| list.split(',').any(|listed| listed == text))
 }
 
-/// Returns the ports that an agent must advertise so that they are not forwarded: all but the default ports.
+/// Returns the non-default ports in `ports`. An agent must advertise these ports so that no connection is forwarded to
+/// them.
 pub fn unusual_ports(ports: impl IntoIterator<Item = u16>) -> BTreeSet<u16> {
     ports.into_iter().filter(|port| *port != 0 && !DEFAULT_AGENT_PORTS.contains(port)).collect()
 }

@@ -1,5 +1,5 @@
-//! A site's record of its hub. The record is replicated, so that any server can connect to the hub once it is the
-//! leader.
+//! A site's record of its hub. The record is replicated, so that any of the site's servers can connect to the hub after
+//! becoming the leader.
 
 use std::net::SocketAddr;
 use std::ops::Range;
@@ -8,15 +8,16 @@ use serde::{Deserialize, Serialize};
 
 use super::wire::Welcome;
 use super::{PinnedCa, decode, load, new_record, store};
-use crate::ca::enrollment::{Record, distrust_datacenter};
+use crate::ca::enrollment::{Record, distrust_datacenter_op};
 use crate::ca::invitation::{ADDRESSES_MAX, Invitation};
 use crate::state::State;
 use crate::state::tables::{Collection, DocumentOp, Index, UnixMs};
 
 const PREFIX: &str = "hub/";
 
-/// How far `passed_ms` must advance before it is stored again, so that reconnecting normally writes nothing.
-const PASSED_TIME_UPDATE_STEP_MS: u64 = 24 * 3600 * 1000;
+/// `passed_ms` is stored again only if it has changed by more than this amount, so that a reconnection normally causes
+/// no write.
+const PASSED_TIME_WRITE_THRESHOLD_MS: u64 = 24 * 3600 * 1000;
 
 const SEEN_INVITATIONS_MAX: usize = 32;
 
@@ -86,21 +87,21 @@ impl Hub {
         // Use the earlier of the hub's time and the site's time. Otherwise, one clock that is far ahead would make
         // every later certificate look expired.
         let passed_ms = welcome.wall_ms.min(now_ms.max(self.passed_ms));
-        if passed_ms.abs_diff(self.passed_ms) > PASSED_TIME_UPDATE_STEP_MS {
+        if passed_ms.abs_diff(self.passed_ms) > PASSED_TIME_WRITE_THRESHOLD_MS {
             self.passed_ms = passed_ms;
         }
     }
 
-    /// Trusts the CA that the hub has announced after a rotation, in place of the CA from the handshake.
+    /// Trusts the CA that the hub has announced after a rotation, and stops trusting the CA from the handshake.
     pub fn replace_ca(&mut self, ca: PinnedCa) {
         self.cas = [ca].into_iter().chain(self.cas.iter().skip(1).cloned()).collect();
     }
 
-    /// Adds the addresses of the hub's live servers. Earlier addresses stay while there is room, because their servers
-    /// may return.
+    /// Adds the addresses of the hub's live servers. Previously announced addresses are kept up to the size limit of
+    /// the list, because their servers may return.
     ///
-    /// The addresses are used only if they include `dialed`, at which this site has reached the hub. Otherwise, the hub
-    /// is behind port forwarding, and this site cannot use them.
+    /// `servers` is ignored unless it includes `dialed`, the address at which this site has reached the hub. A list
+    /// without `dialed` means that the hub is behind port forwarding, so this site cannot use the listed addresses.
     pub fn learn_server_addresses(&mut self, servers: &[String], dialed: SocketAddr) {
         let live = &servers[..servers.len().min(ADDRESSES_MAX)];
         let is_known = |address: &String| self.addresses().any(|known| known == address);
@@ -114,7 +115,7 @@ impl Hub {
 }
 
 impl State {
-    /// The record of a hub, including one that the site has left.
+    /// Returns the record of a hub, even if the site has left that hub.
     pub fn hub(&self, name: &str) -> Option<Record<Hub>> {
         load(self, &format!("{PREFIX}{name}"))
     }
@@ -145,8 +146,8 @@ pub fn update(state: &State, name: &str, change: impl FnOnce(&mut Hub)) -> Optio
     (record.content.known != before).then(|| store(&format!("{PREFIX}{name}"), &record))
 }
 
-/// Stores an invitation to a hub. A previously stored invitation is ignored unless `again` is true. `again` means that
-/// an operator has supplied the invitation again.
+/// Stores an invitation that a hub has issued. An invitation that was stored before is ignored unless `again` is true,
+/// which means that an operator has supplied the invitation again.
 pub fn join(state: &State, invitation: &Invitation, again: bool) -> Option<DocumentOp> {
     update(state, &invitation.datacenter, |hub| {
         if !hub.seen_invitations.contains(&invitation.id) {
@@ -178,7 +179,7 @@ pub fn leave(state: &State, name: &str) -> Vec<DocumentOp> {
         let seen_invitations = std::mem::take(&mut hub.seen_invitations);
         *hub = Hub { stage: Stage::Left, seen_invitations, ..Hub::default() };
     });
-    left.into_iter().chain([distrust_datacenter(name)]).collect()
+    left.into_iter().chain([distrust_datacenter_op(name)]).collect()
 }
 
 #[cfg(test)]
@@ -189,26 +190,26 @@ mod tests {
         SocketAddr::from(([192, 0, 2, host], 8302))
     }
 
-    fn learn(hub: &mut Hub, hosts: &[u8], dialed: u8) {
+    fn learn_hosts(hub: &mut Hub, hosts: &[u8], dialed: u8) {
         let servers: Vec<_> = hosts.iter().map(|host| address(*host).to_string()).collect();
         hub.learn_server_addresses(&servers, address(dialed));
     }
 
     #[test]
-    fn replaced_hub_servers_never_displace_the_address_of_a_live_server() {
+    fn the_address_of_a_live_hub_server_is_kept_while_other_servers_are_replaced() {
         let mut hub = Hub::default();
-        (2..30).for_each(|newest| learn(&mut hub, &[1, newest], 1));
+        (2..30).for_each(|newest| learn_hosts(&mut hub, &[1, newest], 1));
         assert_eq!(hub.addresses().count(), ADDRESSES_MAX);
         assert!([1, 28, 29].iter().all(|host| hub.addresses().any(|known| *known == address(*host).to_string())));
     }
 
     #[test]
-    fn known_or_unusable_server_addresses_leave_the_hub_record_unchanged() {
+    fn the_hub_record_does_not_change_when_a_site_learns_only_known_or_unusable_addresses() {
         let mut hub = Hub::default();
-        learn(&mut hub, &[1, 2, 3], 1);
+        learn_hosts(&mut hub, &[1, 2, 3], 1);
         let before = hub.clone();
-        learn(&mut hub, &[3, 1], 3);
-        learn(&mut hub, &[4, 5], 9);
+        learn_hosts(&mut hub, &[3, 1], 3);
+        learn_hosts(&mut hub, &[4, 5], 9);
         assert!(hub == before);
     }
 }

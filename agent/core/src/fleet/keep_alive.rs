@@ -1,10 +1,11 @@
 //! Adapts a site's keepalive interval to the NATs and firewalls between the site and its hub.
 //!
-//! A NAT that forgets the connection between two keepalives hides the site from the hub until the next keepalive. If
-//! that keepalive gets a new port, the hub also validates the new address, which costs as much as 30 keepalives.
+//! If a NAT drops its mapping for the connection between two keepalives, the hub cannot reach the site until the next
+//! keepalive. If the NAT assigns a new port to that keepalive, the hub also validates the new address, which costs as
+//! much as 30 keepalives.
 //!
-//! The site tests the path with a probe: a ping that the hub answers just before the next keepalive is due. If the
-//! reply arrives only after that keepalive, the NAT had forgotten the connection.
+//! The site tests the path with a probe: a ping that the hub answers just before the next keepalive is due. A reply
+//! that arrives only after that keepalive shows that the NAT had dropped its mapping.
 
 use std::time::Duration;
 
@@ -19,17 +20,19 @@ const INTERVAL_STEPS_S: [u64; 8] = [170, 110, 55, 25, 18, 13, 8, 5];
 /// The longest time for which a hub delays its reply to a probe.
 const REPLY_DELAY_MAX: Duration = Duration::from_secs(300);
 
-/// The number of late replies or address changes in a row that packet loss or a moving device does not explain.
+/// The interval is shortened after this many consecutive late replies or address changes. So many in a row cannot be
+/// explained by packet loss or by a device that changes networks.
 const CONSECUTIVE_FAILURES_MAX: u32 = 3;
 
-/// How long a site keeps a shortened interval, or avoids TCP, before it tries again.
+/// How long a site waits before it retries a longer interval, or a move to TCP.
 const RETRY_DELAY: Duration = Duration::from_secs(24 * 3600);
 
 /// The delay after an inconclusive probe. It keeps probes rare on a connection that is never silent.
 const PROBE_BACKOFF: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(6 * 3600));
 
-/// The upper limit of the interval with which a site dials after it has moved to TCP. Over TCP this value becomes 55
-/// seconds. A NAT with a short timeout for UDP may also have a short timeout for TCP.
+/// The maximum keepalive interval that a site dials with after it has moved to TCP. On a TCP connection, this value
+/// results in an actual interval of 55 seconds. The limit exists because a NAT with a short UDP timeout may also have a
+/// short TCP timeout.
 const TCP_DIAL_INTERVAL_MAX: Duration = Duration::from_secs(25);
 
 /// How long a TCP connection must last to show that the NAT does not drop it between keepalives.
@@ -101,7 +104,8 @@ impl IntervalSearch {
         self.interval
     }
 
-    /// The interval to report. It ignores the daily trial of a longer interval until that trial succeeds.
+    /// The interval to report. The site tries a longer interval once a day, but this method returns the longer interval
+    /// only after that trial has succeeded.
     pub fn settled_interval(&self) -> Duration {
         self.settled
     }
@@ -120,7 +124,7 @@ impl IntervalSearch {
             Some(ProbeResult::Late) => self.late_replies += 1,
             Some(ProbeResult::Inconclusive) => self.next_probe = Some(now + self.backoff.next_delay()),
             Some(ProbeResult::Unsupported) => self.next_probe = None,
-            // A new address may belong to another NAT.
+            // Probe again, because a new address may belong to a different NAT.
             None if has_new_address => self.next_probe = Some(now),
             None => {}
         }
@@ -160,14 +164,15 @@ impl IntervalSearch {
 
 /// Remembers between connections that a site has moved to TCP because of a NAT's short timeout.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct TcpMove {
-    /// When the move began, until the connection after the move ends.
+pub struct TcpFallback {
+    /// When the move began. Cleared when the connection that follows the move ends.
     started: Option<Instant>,
-    /// The end of the pause after a move that did not last.
+    /// The site may not move to TCP again until this time. Set when the connection after a move ends within
+    /// `TCP_TRIAL_DURATION`.
     paused_until: Option<Instant>,
 }
 
-impl TcpMove {
+impl TcpFallback {
     /// Whether the site may move to TCP.
     pub fn is_allowed(&self, now: Instant) -> bool {
         self.started.is_none() && self.paused_until.is_none_or(|until| until <= now)
@@ -188,8 +193,9 @@ impl TcpMove {
         if self.is_active() { configured.min(TCP_DIAL_INTERVAL_MAX) } else { configured }
     }
 
-    /// Records the end of a connection, for any reason except [`TcpMove::start`]. The site then starts with QUIC
-    /// again, because its path may have changed.
+    /// Records the end of a connection, which also ends the move to TCP. The site then tries QUIC first again, because
+    /// its network path may have changed. Do not call this method for the QUIC connection that was closed for
+    /// [`TcpFallback::start`].
     pub fn finish(&mut self, now: Instant) {
         let Some(started) = self.started.take() else { return };
         self.paused_until = (now.saturating_since(started) < TCP_TRIAL_DURATION).then(|| now + RETRY_DELAY);
@@ -281,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn tcp_is_cheaper_only_below_the_default_interval() {
+    fn tcp_is_cheaper_only_if_the_keepalive_interval_falls_below_the_default() {
         let is_cheaper = [20, 30].map(|timeout_s| {
             let mut path = Path::new(150, timeout_s);
             path.run_for(HOUR);
@@ -291,9 +297,9 @@ mod tests {
     }
 
     #[test]
-    fn a_move_to_tcp_that_does_not_last_is_not_repeated_for_a_day() {
+    fn switching_to_tcp_is_blocked_for_a_day_after_a_short_lived_switch() {
         for (lasted, is_allowed) in [(Duration::from_secs(70), false), (HOUR, true)] {
-            let (mut tcp, ended) = (TcpMove::default(), Instant::START + lasted);
+            let (mut tcp, ended) = (TcpFallback::default(), Instant::START + lasted);
             tcp.start(Instant::START);
             tcp.finish(ended);
             assert_eq!((tcp.is_allowed(ended), tcp.is_allowed(ended + RETRY_DELAY)), (is_allowed, true));

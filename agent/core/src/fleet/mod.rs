@@ -160,8 +160,8 @@ pub enum WanPoolExclusion {
 }
 
 impl State {
-    /// Returns the reason why `datacenter` is excluded from the WAN pool, or `None` if it is not excluded. Topic:
-    /// `documents` of [`Collection::Site`].
+    /// Returns the reason why `datacenter` is excluded from the WAN pool, or `None` if it is not excluded. Changes are
+    /// signaled on the `documents` topic of [`Collection::Site`].
     pub fn pool_exclusion(&self, datacenter: &str) -> Option<WanPoolExclusion> {
         let name = datacenter.to_ascii_lowercase();
         match self.site(&name).map(|record| record.content.known) {

@@ -1,9 +1,10 @@
 //! The numbers of revisions and rollouts, which are not reused after a restore.
 //!
-//! A cluster that restores its own backup knows the highest numbers that it has issued. A replacement cluster does not:
-//! the site that runs the highest revision may be offline, and a site could report any number. It therefore continues
-//! from the Unix time in seconds. A hub issues less than one number per second on average, so the time exceeds the
-//! numbers of the lost cluster, and those of every earlier replacement.
+//! A cluster that restores its own backup knows the highest numbers that it has issued. A replacement cluster cannot
+//! learn those numbers: the site that runs the highest revision may be offline, and a site could report any number. A
+//! replacement cluster therefore continues numbering from the Unix time in seconds. A hub issues fewer than one number
+//! per second on average, so the Unix time exceeds every number issued by the lost cluster or by an earlier
+//! replacement.
 
 use serde::{Deserialize, Serialize};
 
@@ -14,12 +15,13 @@ use crate::state::tables::{Collection, Document, UnixMs};
 
 const SETTING_ID: &str = "fleet-numbers";
 
-/// A clock that shows an earlier Unix time, in seconds, has not been set.
+/// A Unix time in seconds. A clock that shows an earlier time has not been set.
 const PLAUSIBLE_SECONDS_MIN: u64 = 1_700_000_000;
 
-/// Without a usable clock, numbers skip a random count of up to `RANDOM_GAPS_MAX` gaps of this size.
-const GAP: u64 = 100_000;
-const RANDOM_GAPS_MAX: u64 = 10_000;
+/// Without a usable clock, the numbering skips ahead by `NUMBERING_GAP` times a random factor of up to
+/// `GAP_FACTOR_MAX`.
+const NUMBERING_GAP: u64 = 100_000;
+const GAP_FACTOR_MAX: u64 = 10_000;
 
 /// The highest numbers that may have been issued.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
@@ -60,8 +62,9 @@ pub(crate) struct RestoreFacts {
     pub random: u64,
 }
 
-/// Returns the document that reserves the numbers that were issued after the backup `saved`, if there may be any. This
-/// function is part of `apply`, so changing its result requires a new feature level.
+/// Returns a document that reserves any numbers that may have been issued since the backup `saved` was taken. Returns
+/// `None` if there are no numbers to reserve. This function is part of `apply`, so changing its result requires a new
+/// feature level.
 pub(crate) fn reservation_document(saved: &State, live: &State, facts: RestoreFacts) -> Option<Document> {
     let (backup, running) = (HighestNumbers::of(saved), HighestNumbers::of(live));
     let has_lost_history = facts.is_foreign && saved.is_hub() || running.revision < backup.revision;
@@ -75,6 +78,6 @@ pub(crate) fn reservation_document(saved: &State, live: &State, facts: RestoreFa
 fn skip_unknown_numbers(known: u64, facts: RestoreFacts) -> u64 {
     match facts.now_ms / 1000 {
         seconds if seconds > known.max(PLAUSIBLE_SECONDS_MIN) => seconds,
-        _ => known.saturating_add(GAP * (1 + facts.random % RANDOM_GAPS_MAX)),
+        _ => known.saturating_add(NUMBERING_GAP * (1 + facts.random % GAP_FACTOR_MAX)),
     }
 }

@@ -73,7 +73,7 @@ pub enum PolicyError {
     /// The name in a rule has an unknown variable.
     #[error("{name:?} in Rules has an unknown variable: only {SITE_NAME_PLACEHOLDER} is supported")]
     UnknownVariable { name: String },
-    /// A prefix would also match other sites' names.
+    /// A prefix rule would also match the names of other sites.
     #[error(
         "the prefix {prefix:?} in Rules would also match sites with longer names (shop-1 would match shop-10): \
          add a slash or a dot after {SITE_NAME_PLACEHOLDER}"
@@ -114,7 +114,7 @@ impl SitePolicy {
 fn check_rule(rule: &Rule) -> Result<(), PolicyError> {
     let is_supported = match rule.kind {
         Kind::Key => true,
-        // A service rule implies an intention rule.
+        // Accept intention rules too, because a service rule implies an intention rule.
         Kind::Node | Kind::Service | Kind::Intention => rule.grant != Grant::Write,
         _ => false,
     };
@@ -211,8 +211,9 @@ impl Policies {
     }
 }
 
-/// Whether the registry forbids the services of `datacenter` to connect to a service of this hub. Intentions are not
-/// enough, because a site issues its own mesh certificates and can claim any allowed service name.
+/// Whether the registry forbids connections from the services of `datacenter` to `service` at this hub. Intentions are
+/// not enough, because a site issues its own mesh certificates and can therefore claim any service name that an
+/// intention allows.
 pub fn forbids_connection(state: &State, datacenter: &str, service: &str) -> bool {
     let name = datacenter.to_ascii_lowercase();
     state
@@ -234,8 +235,8 @@ fn is_forbidden(policies: &Policies, name: &str, site: &Site, service: &str) -> 
 }
 
 impl Caller {
-    /// Resolves the caller to the permissions that all of its limits have in common. `modify_index` is the local index
-    /// at which the permissions last changed.
+    /// Resolves the caller to the intersection of the rule sets in its `limits`. `modify_index` is the local index at
+    /// which the permissions last changed.
     pub fn resolve(self, modify_index: Index) -> ResolvedToken {
         let encoded = postcard::to_allocvec(&self.limits).expect("postcard supports every type in a rule");
         let limits = self.limits.into_iter().map(|RuleSet { rules, default }| Permissions::new(rules, default));

@@ -9,15 +9,15 @@ use super::trailer::is_default;
 use super::window::EmergencyRelabeling;
 use super::wire::ServerInfo;
 use super::{LabelError, Labels, PinnedCa, check_labels, decode, encode, load, new_record};
-use crate::ca::enrollment::{Record, distrust_datacenter};
+use crate::ca::enrollment::{Record, distrust_datacenter_op};
 use crate::state::State;
 use crate::state::tables::{Collection, Document, DocumentOp, UnixMs};
 use crate::watch::Topic;
 
 const PREFIX: &str = "site/";
 
-/// The maximum number of revoked keys that are kept for a site name. An older key is treated as a new device, which
-/// needs approval.
+/// The maximum number of revoked keys that are recorded for a site name. If a device's key is evicted from this list,
+/// the hub treats the device as new, so the device needs approval.
 const REVOKED_KEYS_MAX: usize = 32;
 
 /// A site's hardware, identified by the CA that it created at its first start.
@@ -48,7 +48,8 @@ pub struct PendingDevice {
     pub device: Device,
     /// The labels from the device's invitation or ticket.
     pub labels: Labels,
-    /// Whether the device presented a ticket without labels, so that the hub does not know which bundle it has.
+    /// Whether the device presented a ticket without labels. In that case, the hub does not know which bundle the
+    /// device has.
     #[serde(default, skip_serializing_if = "is_default")]
     pub needs_labels: bool,
 }
@@ -88,7 +89,7 @@ pub struct Site {
     /// Set if the latest change of the labels ignores maintenance windows.
     #[serde(skip_serializing_if = "is_default")]
     pub emergency_relabeling: Option<EmergencyRelabeling>,
-    /// Since when the site has been offline, as of the last [`store_observation_if_changed`].
+    /// The time at which the site went offline, as recorded by the last [`store_observation_if_changed`].
     pub offline_since_ms: Option<UnixMs>,
     /// The devices that have requested this name.
     pub pending: Vec<PendingDevice>,
@@ -120,7 +121,8 @@ pub enum ChangeError {
     /// The device has since been admitted under another name.
     #[error("this device's key is already registered as site {0}: remove that site first")]
     KeyInUse(String),
-    /// Approval would replace the site's state with that of a site without labels.
+    /// The site's labels were lost. Approving the site would give it the desired state that is meant for unlabeled
+    /// sites.
     #[error(
         "the labels of site {0} were lost in a restore, and they select its desired state: first run `lictor site \
          label {0} KEY=VALUE...`, with an empty value if the site has no labels"
@@ -135,7 +137,8 @@ pub enum ChangeError {
 }
 
 impl Site {
-    /// The changes for [`relabel`] that give the site the labels that it had before the restore at `restored_ms`.
+    /// Returns the changes to pass to [`relabel`] so that the site regains its labels from before the hub's restore at
+    /// `restored_ms`.
     pub fn lost_label_changes(&self, restored_ms: UnixMs) -> Labels {
         let Some(before) = self.labels_before_restore(restored_ms) else { return Labels::new() };
         let mut changes: Labels = self.labels.keys().map(|key| (key.clone(), String::new())).collect();
@@ -163,7 +166,8 @@ impl Site {
         self.pending.iter().any(|pending| pending.device.ca == *ca)
     }
 
-    /// Whether the device with this CA was revoked, and has no other invitation than the one that it had then.
+    /// Whether the device with this CA was revoked and presents no new invitation. The invitation that the device had
+    /// at its revocation does not count as new.
     pub(super) fn rejects(&self, ca: &PinnedCa, invitation: Option<u64>) -> bool {
         let fingerprint = ca.fingerprint();
         let mut revocations = self.revoked.iter().filter(|revoked| revoked.fingerprint == fingerprint);
@@ -187,7 +191,7 @@ impl Site {
 }
 
 impl State {
-    /// Returns the record of a site, even if the site is pending or removed. Topic: [`topic`].
+    /// Returns the record of a site, even if the site is pending or removed. Changes are signaled on [`topic`].
     pub fn site(&self, name: &str) -> Option<Record<Site>> {
         load(self, &document_id(name))
     }
@@ -282,8 +286,8 @@ pub fn reject(state: &State, name: &str, fingerprint: &str) -> Result<DocumentOp
     Ok(save(name, &record))
 }
 
-/// Removes a site with its pending devices, or a WAN-federated datacenter. A federated datacenter with a shared CA has
-/// no record, so `is_in_pool` indicates that it exists.
+/// Removes either a site and its pending devices, or a WAN-federated datacenter. A federated datacenter with a shared
+/// CA has no record, so the caller passes `is_in_pool` to indicate that `name` is a member of the WAN pool.
 ///
 /// # Errors
 /// The name is unknown.
@@ -296,7 +300,7 @@ pub fn remove(state: &State, name: &str, is_in_pool: bool) -> Result<Vec<Documen
         site.revoke(&device);
     }
     (site.removed, site.offline_since_ms) = (true, None);
-    Ok(vec![save(name, &record), distrust_datacenter(name)])
+    Ok(vec![save(name, &record), distrust_datacenter_op(name)])
 }
 
 /// Lets a removed datacenter join the WAN pool again. Returns `None` unless the datacenter was removed.
@@ -310,11 +314,12 @@ pub fn readmit(state: &State, name: &str) -> Option<DocumentOp> {
 pub fn convert_datacenter_to_site(state: &State, name: &str, device: Device) -> Vec<DocumentOp> {
     let mut record = load_or_new(state, name);
     record.content.known.device = Some(device);
-    vec![save(name, &record), distrust_datacenter(name)]
+    vec![save(name, &record), distrust_datacenter_op(name)]
 }
 
-/// Sets labels. An empty value deletes its label. If the site has only pending devices, the one that is approved gets
-/// the resulting labels. With `is_emergency`, the site gets the items of its labels even outside its maintenance window.
+/// Sets labels. An empty value deletes its label. If the site has only pending devices, the device that is later
+/// approved gets the resulting labels. If `is_emergency` is true, the site does not wait for its maintenance window to
+/// get the items that match its new labels.
 ///
 /// # Errors
 /// The site has no device, or a label is invalid.

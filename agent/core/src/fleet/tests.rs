@@ -7,7 +7,7 @@ use super::registry::{ChangeError, Observation, approve, reject, relabel, remove
 use super::wire::{Caller, Credential, Hello, RuleSet, ServerInfo, Welcome};
 use super::*;
 use crate::acl::{Access, Resource};
-use crate::ca::enrollment::trust_datacenter;
+use crate::ca::enrollment::trust_datacenter_op;
 use crate::state::{Command, Proposal, Reply, apply};
 
 const DAY_MS: u64 = 24 * 3600 * 1000;
@@ -69,7 +69,7 @@ fn a_new_site_is_admitted_only_within_the_terms_of_a_valid_invitation() {
     let expired = SiteInvitation { until_ms: 499, ..invitation(1) };
     let other_secret = SiteInvitation { secret: Digest::of(b"other"), ..invitation(1) };
     apply_document_ops(state, |_| {
-        vec![expired.create(2), other_secret.create(3), trust_datacenter("shop-dc", String::new())]
+        vec![expired.create(2), other_secret.create(3), trust_datacenter_op("shop-dc", String::new())]
     });
     assert_eq!(connect(state, "shop1", 1, None), Err(Rejection::NotInvited));
     assert_eq!(connect(state, "shop1", 1, Some(2)), Err(Rejection::Expired));
@@ -129,7 +129,7 @@ fn a_removed_device_cannot_regain_its_site_name_with_its_stored_credentials() {
 }
 
 #[test]
-fn a_ticket_lets_only_its_own_device_request_approval_from_a_restored_hub() {
+fn a_restored_hub_accepts_a_ticket_only_from_the_device_it_was_issued_to() {
     let restored = &mut hub_state_with_invitation(1);
     let ticket = restored.site_ticket("shop1", &pinned_ca_for_key(1), &Labels::new()).unwrap();
     let results = [("shop2", 1), ("shop1", 2), ("shop1", 1)]
@@ -138,7 +138,7 @@ fn a_ticket_lets_only_its_own_device_request_approval_from_a_restored_hub() {
 }
 
 #[test]
-fn a_site_that_is_approved_again_gets_the_signed_labels_of_its_ticket() {
+fn a_reapproved_site_gets_its_labels_from_its_signed_ticket() {
     let (restored, labels) = (&mut hub_state_with_invitation(1), parse_label_pairs("ring=0 country=ch"));
     let ticket = restored.site_ticket("shop1", &pinned_ca_for_key(1), &labels).unwrap();
     let signature = ticket.split(' ').next().unwrap().to_owned();
@@ -150,7 +150,7 @@ fn a_site_that_is_approved_again_gets_the_signed_labels_of_its_ticket() {
 }
 
 #[test]
-fn a_site_whose_ticket_has_no_labels_must_be_labeled_before_its_approval() {
+fn a_site_must_be_labeled_before_approval_if_its_ticket_has_no_labels() {
     let restored = &mut hub_state_with_invitation(1);
     let head = Box::new(Document::new(Collection::Rollout, "head", "{}".into()));
     apply_document_ops(restored, |_| vec![DocumentOp::Put { document: head, cas: None }]);
@@ -267,7 +267,7 @@ fn connect_after_rotation(state: &mut State, former: u8, key: u8, ticket: &str) 
 }
 
 #[test]
-fn a_hub_follows_the_rotation_of_a_site_and_then_rejects_the_former_ca() {
+fn a_hub_accepts_the_ca_rotation_of_a_site_and_then_rejects_the_former_ca() {
     let state = &mut hub_state_with_invitation(1);
     connect(state, "shop1", 1, Some(1)).unwrap();
     assert_eq!(connect_after_rotation(state, 1, 2, ""), Ok(Decision::Accept));
@@ -281,7 +281,7 @@ fn a_hub_follows_the_rotation_of_a_site_and_then_rejects_the_former_ca() {
 }
 
 #[test]
-fn a_restored_hub_recognizes_the_ticket_of_a_former_ca() {
+fn a_restored_hub_recognizes_a_ticket_issued_before_the_site_rotated_its_ca() {
     let state = &mut hub_state_with_invitation(1);
     let ticket = state.site_ticket("shop1", &pinned_ca_for_key(1), &Labels::new()).unwrap();
     assert_eq!(connect_after_rotation(state, 1, 2, &ticket), Ok(Decision::Wait));

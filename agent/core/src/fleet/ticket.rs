@@ -21,7 +21,8 @@ pub(super) struct Ticket {
 }
 
 impl State {
-    /// The proof that `site` was admitted with this CA, and has these labels. `None` unless this datacenter is a hub.
+    /// Issues a ticket, which proves that `site` was admitted with this CA and has these labels. Returns `None` unless
+    /// this datacenter is a hub.
     pub fn site_ticket(&self, site: &str, ca: &PinnedCa, labels: &Labels) -> Option<String> {
         let key = self.ticket_key()?;
         let sign = |suffix: &str| STANDARD.encode(hmac::sign(&key, signed_text(site, ca, suffix).as_bytes())) + suffix;

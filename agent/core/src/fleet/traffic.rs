@@ -1,7 +1,7 @@
 //! Counts the traffic of a site in each calendar month.
 //!
-//! The hub counts, so that the count costs a site neither traffic nor disk writes, and does not depend on its clock.
-//! The count is shared between the hub's servers and saved together with the site's report.
+//! The hub does the counting, so the site needs no extra traffic or disk writes, and the count does not depend on the
+//! site's clock. The count is shared between the hub's servers and saved together with the site's report.
 
 use jiff::Timestamp;
 use jiff::tz::Offset;
@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::state::tables::UnixMs;
 
-/// The growth of a count that is written to Raft: at least this many bytes, and at least this fraction of the count.
+/// A count triggers a write to Raft once it has grown by at least this many bytes, and by at least
+/// `1 / UNSAVED_FRACTION_DIVISOR` of the saved count.
 const UNSAVED_BYTES_MIN: u64 = 1_000_000;
 const UNSAVED_FRACTION_DIVISOR: u64 = 20;
 
@@ -32,9 +33,9 @@ fn month_at(unix_ms: UnixMs) -> u32 {
 }
 
 impl MonthlyTraffic {
-    /// Returns the count for the month of `now_ms`. A clock that is unset, or lags behind another server's clock at the
-    /// turn of the month, does not reset the count.
-    fn at(self, now_ms: UnixMs) -> MonthlyTraffic {
+    /// Returns the count for the month of `now_ms`. The count is not reset if the clock is unset, or if the clock lags
+    /// behind another server's clock at the turn of the month.
+    fn rolled_over_if_new_month(self, now_ms: UnixMs) -> MonthlyTraffic {
         let month = month_at(now_ms);
         let is_current = month < PLAUSIBLE_MONTH_MIN || (month..=month + 1).contains(&self.month);
         if is_current { self } else { MonthlyTraffic { month, bytes: 0 } }
@@ -42,17 +43,17 @@ impl MonthlyTraffic {
 
     /// The bytes in the month of `now_ms`.
     pub fn bytes_this_month(self, now_ms: UnixMs) -> u64 {
-        self.at(now_ms).bytes
+        self.rolled_over_if_new_month(now_ms).bytes
     }
 
     /// Adds bytes to the month of `now_ms`.
     pub fn count(&mut self, bytes: u64, now_ms: UnixMs) {
-        *self = self.at(now_ms);
+        *self = self.rolled_over_if_new_month(now_ms);
         self.bytes = self.bytes.saturating_add(bytes);
     }
 
-    /// Whether this count has grown enough to be written in place of `saved`. An idle site causes about 13 writes a
-    /// month, and one that uses a gigabyte about 100.
+    /// Whether this count has grown enough to be written in place of `saved`. An idle site causes about 13 writes per
+    /// month. A site that transfers a gigabyte per month causes about 100 writes.
     pub fn is_worth_saving(self, saved: MonthlyTraffic) -> bool {
         let saved_bytes = if saved.month == self.month { saved.bytes } else { 0 };
         self.bytes.saturating_sub(saved_bytes) >= UNSAVED_BYTES_MIN.max(saved_bytes / UNSAVED_FRACTION_DIVISOR)
@@ -72,7 +73,7 @@ mod tests {
     const NEW_YEAR_MS: UnixMs = 1_798_761_600_000;
 
     #[test]
-    fn the_count_restarts_with_each_month() {
+    fn the_traffic_counter_is_reset_each_month() {
         let mut traffic = MonthlyTraffic::default();
         traffic.count(5, NEW_YEAR_MS - 2);
         traffic.count(6, NEW_YEAR_MS - 1);

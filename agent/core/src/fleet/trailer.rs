@@ -1,7 +1,8 @@
 //! Trailers: JSON objects that follow a postcard message in the same frame.
 //!
-//! postcard cannot skip or default a field, so a field that is added to a message breaks agents of other versions.
-//! Version 0.7 ignores the bytes after a message, and later versions ignore the unknown members of a trailer.
+//! postcard cannot skip a field or supply a default for it, so adding a field to a message breaks agents of other
+//! versions. A trailer avoids this problem: version 0.7 ignores the bytes after a message, and later versions ignore
+//! the unknown fields of a trailer.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -24,12 +25,13 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<Option<T>, InvalidTra
     Ok((!bytes.is_empty()).then(|| serde_json::from_slice(bytes)).transpose()?)
 }
 
-/// Whether a member of a trailer can be omitted. Use it with `skip_serializing_if`, because uplinks are metered.
+/// Whether a field of a trailer has its default value and can be omitted. Use this function with `skip_serializing_if`
+/// to save traffic on metered uplinks.
 pub fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-/// A serde adapter for a field that travels in a trailer: JSON has the field, and postcard encodes it as zero bytes.
+/// A serde adapter for a field that is sent in a trailer. JSON includes the field, but postcard writes no bytes for it.
 pub(super) mod json_only {
     use super::{Deserialize, Deserializer, Serialize, Serializer};
 

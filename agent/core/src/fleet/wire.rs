@@ -17,7 +17,8 @@ use crate::acl::{Access, Default as DefaultPolicy, Permissions, Resource};
 use crate::digest::Digest;
 use crate::state::tables::UnixMs;
 
-/// The reason with which a site closes a connection that only tested its uplink. Such a connection has no [`Hello`].
+/// The close reason that a site sends if it opened the connection only to test its uplink. Such a connection has no
+/// [`Hello`].
 pub const UPLINK_TEST_CLOSE_REASON: &str = "the site only tested its uplink";
 
 /// A server's description of itself, sent to the other end of the connection.
@@ -109,7 +110,8 @@ pub struct Welcome {
     pub ticket: String,
 }
 
-/// The parts of a [`Welcome`] that have changed during the connection. It is the [trailer](super::trailer) of a ping.
+/// The parts of a [`Welcome`] that have changed during the connection. The hub sends this update as the
+/// [trailer](super::trailer) of a ping.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct HubUpdate {
@@ -128,15 +130,16 @@ pub struct HubUpdate {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HubUpdateReceipt {}
 
-/// The start of a stream. The payload is the body of an HTTP request.
+/// The first message of a stream. Its payload is the body of an HTTP request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SiteRequest {
-    /// Tests whether the other end is alive. A hub may append a [`HubUpdate`], and a site a
+    /// Tests whether the other end is alive. A hub may append a [`HubUpdate`]. A site may append a
     /// [`super::keep_alive::Probe`] or a [`super::values::wire::OpenValueStream`].
     Ping,
     /// A request of a client.
     Call(Call),
-    /// The site's reports follow as [`super::report::ReportUpdate`]s, for as long as the connection lasts.
+    /// Opens the site's stream of reports. [`super::report::ReportUpdate`] messages follow for as long as the
+    /// connection lasts.
     Reports,
     /// A site subscribes to its desired state. See [`super::delivery`].
     Follow(BundleVersion),
@@ -201,7 +204,7 @@ pub struct RuleSet {
 impl RuleSet {
     /// Creates a rule set that denies everything that `rules` do not grant.
     pub fn deny_by_default(mut rules: Vec<Rule>) -> RuleSet {
-        rules.retain(|rule| rule.kind.can_be_sent());
+        rules.retain(|rule| rule.kind.can_be_sent_over_site_connection());
         RuleSet { rules, default: DefaultPolicy::Deny }
     }
 
@@ -214,7 +217,7 @@ impl RuleSet {
 impl From<&Permissions> for RuleSet {
     fn from(permissions: &Permissions) -> RuleSet {
         RuleSet {
-            rules: permissions.rules().filter(|rule| rule.kind.can_be_sent()).collect(),
+            rules: permissions.rules().filter(|rule| rule.kind.can_be_sent_over_site_connection()).collect(),
             default: permissions.default(),
         }
     }

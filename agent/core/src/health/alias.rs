@@ -9,8 +9,8 @@ use crate::state::tables::{Check, Status};
 /// The check type of an alias check.
 pub const KIND: &str = "alias";
 
-/// Computes the result of the alias check `own_id`, which targets `service_id` (empty for a node) on `node`, from all
-/// checks of that node.
+/// Computes the result of the alias check `own_id`. The alias targets the service `service_id` on `node`, or the node
+/// itself if `service_id` is empty. `checks` must contain all checks of that node.
 pub fn evaluate<'a>(
     own_id: &str,
     node: &str,
@@ -60,7 +60,7 @@ mod tests {
     }
 
     #[test]
-    fn an_alias_reports_the_worst_service_or_node_check() {
+    fn an_alias_reports_the_worst_status_among_the_service_and_node_checks() {
         let checks = [
             check("web-1", "web", Status::Warning),
             check("web-2", "web", Status::Critical),
@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn an_alias_without_target_checks_passes() {
+    fn an_alias_check_is_passing_if_its_target_has_no_checks() {
         let checks = [check("db", "db", Status::Critical)];
         let expected = Outcome { status: Status::Passing, output: "No checks found.".into() };
         assert_eq!(evaluate("a", "n1", "bare", true, true, checks.iter()), expected);

@@ -1,19 +1,20 @@
 //! Decides when a Docker check may start its command while earlier runs still hang.
 //!
-//! The Engine API cannot stop a command. The check therefore waits before it starts another one, and twice as long for
-//! each run that hangs. A container that recovers is noticed, and one that keeps hanging gets about ten processes in a
-//! day.
+//! The Docker Engine API cannot stop a command. The check therefore waits before it starts another run, and the delay
+//! doubles with each run that hangs. The check still notices when a container recovers, but starts only about ten
+//! processes in a day if the command keeps hanging.
 
 use std::time::Duration;
 
-/// The delay between the starts of two runs while one run hangs.
+/// The delay between the start of a hanging run and the start of the next run, if only one run hangs.
 const FIRST_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// The maximum delay before the first run after an agent restart. The engine does not report when a run started, so
 /// the container may have recovered long ago.
-const INHERITED_DELAY_MAX: Duration = Duration::from_secs(600);
+const DELAY_AFTER_RESTART_MAX: Duration = Duration::from_secs(600);
 
-/// The runs of one check's command that were not seen to end, each identified by its exec ID.
+/// The runs of one check's command that have not finished, as far as the agent knows. Each run is identified by its
+/// exec ID.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ExecRuns {
     /// The runs that were already in progress when the check first ran.
@@ -25,7 +26,7 @@ pub struct ExecRuns {
 }
 
 impl ExecRuns {
-    /// Begins with the runs that an earlier agent process left behind.
+    /// Creates the state from the unfinished runs that an earlier agent process left behind.
     pub fn inherit(inherited: Vec<String>) -> Self {
         ExecRuns { inherited, ..ExecRuns::default() }
     }
@@ -52,13 +53,14 @@ impl ExecRuns {
         self.started.retain(|other| other != id);
     }
 
-    /// Returns the minimum time from the last start, or from [`ExecRuns::inherit`], to the next start. Returns `None`
-    /// if the last run has ended.
+    /// Returns the minimum delay before the next run starts. The delay is measured from the start of the last run, or
+    /// from the call to [`ExecRuns::inherit`] if the check has not started a run yet. Returns `None` if the last run
+    /// has ended.
     pub fn retry_delay(&self) -> Option<Duration> {
         let delay = FIRST_RETRY_DELAY * (1 << self.ids().count().checked_sub(1)?.min(20));
         match &self.last {
             Some(last) => self.has_started(last).then_some(delay),
-            None => Some(delay.min(INHERITED_DELAY_MAX)),
+            None => Some(delay.min(DELAY_AFTER_RESTART_MAX)),
         }
     }
 }
@@ -68,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_command_that_always_hangs_is_started_at_most_twenty_times_a_year() {
+    fn a_command_is_started_at_most_twenty_times_a_year_if_it_always_hangs() {
         let mut runs = ExecRuns::default();
         let mut delays = Vec::new();
         for id in 0..20 {
@@ -82,10 +84,10 @@ mod tests {
     }
 
     #[test]
-    fn inherited_runs_delay_the_first_run_briefly_and_later_runs_in_full() {
+    fn the_retry_delay_after_inherited_runs_is_capped_only_until_a_new_run_starts() {
         assert_eq!(ExecRuns::inherit(Vec::new()).retry_delay(), None);
         let mut runs = ExecRuns::inherit((0..6).map(|id| id.to_string()).collect());
-        assert_eq!(runs.retry_delay(), Some(INHERITED_DELAY_MAX));
+        assert_eq!(runs.retry_delay(), Some(DELAY_AFTER_RESTART_MAX));
         runs.record_start("own");
         assert_eq!(runs.retry_delay(), Some(FIRST_RETRY_DELAY * 64));
     }

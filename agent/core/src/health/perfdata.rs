@@ -1,7 +1,7 @@
 //! Reads the Nagios performance data in a script's output, such as `OK | time=12ms;50;100 'free space'=80%`.
 //!
-//! The data follows a `|` in the first line, and fills the rest of the output after a `|` in a later line. Anything that
-//! is not `label=number` is skipped, because most scripts are not Nagios plugins.
+//! In the first line, the data is the text after a `|`. If a later line also has a `|`, all output after that `|` is
+//! data too. Anything that is not `label=number` is skipped, because most scripts are not Nagios plugins.
 
 use crate::plugin::history::SERIES_MAX;
 
@@ -10,7 +10,8 @@ pub const OUTPUT_BYTES_MAX: usize = 16 << 10;
 
 /// The maximum length of a label, in bytes.
 const LABEL_BYTES_MAX: usize = 128;
-/// The maximum length of a label that becomes a name, in bytes. With its suffix, a name has at most 64 bytes.
+/// The maximum length of a label that is used as a metric name, in bytes. With its unit suffix, the name then has at
+/// most 64 bytes.
 const NAME_BYTES_MAX: usize = 56;
 /// The maximum length of a unit, in bytes.
 const UNIT_BYTES_MAX: usize = 16;
@@ -20,7 +21,8 @@ const UNIT_BYTES_MAX: usize = 16;
 pub struct Value {
     /// A valid metric name, which ends with the unit if the unit is known.
     pub name: String,
-    /// `label` holds the script's label unless the name starts with it, and `unit` holds an unknown unit.
+    /// The metric labels. The key `label` holds the label that the script printed, and is omitted if `name` starts with
+    /// that text. The key `unit` holds the unit, and is present only if the unit is unknown.
     pub labels: Vec<(String, String)>,
     /// The value, which is always finite.
     pub value: f64,
@@ -35,7 +37,7 @@ pub fn parse(output: &str, is_truncated: bool) -> Vec<Value> {
     sections.flat_map(str::lines).flat_map(words).filter_map(parse_word).take(SERIES_MAX).collect()
 }
 
-/// Splits a line at the white space and further bars outside single quotes.
+/// Splits a line at whitespace and at `|` characters, except inside single quotes.
 fn words(line: &str) -> impl Iterator<Item = &str> {
     let mut is_quoted = false;
     line.split(move |c: char| {
@@ -53,7 +55,7 @@ fn parse_word(word: &str) -> Option<Value> {
     if label.is_empty() || label.len() > LABEL_BYTES_MAX || label.contains(char::is_control) {
         return None;
     }
-    let mut name = name_of(&label);
+    let mut name = metric_name_for_label(&label);
     let mut labels = if name == label { Vec::new() } else { vec![("label".to_owned(), label)] };
     let (suffix, value) = to_base_unit(number, unit).unwrap_or_else(|| {
         labels.push(("unit".to_owned(), unit.to_owned()));
@@ -73,7 +75,7 @@ fn split_number(text: &str) -> Option<(f64, &str)> {
 }
 
 /// Returns the metric name for a label. A label that is not made of words, such as a path, gets the name `value`.
-fn name_of(label: &str) -> String {
+fn metric_name_for_label(label: &str) -> String {
     let is_words = label.starts_with(|c: char| c.is_ascii_alphabetic())
         && label.chars().all(|c| c.is_ascii_alphanumeric() || " _-.".contains(c));
     match is_words && label.len() <= NAME_BYTES_MAX {
@@ -113,14 +115,14 @@ mod tests {
         values.into_iter().map(line).collect()
     }
 
-    fn parsed(output: &str) -> Vec<String> {
+    fn parse_and_describe(output: &str) -> Vec<String> {
         describe(parse(output, false))
     }
 
     #[test]
     fn values_are_converted_to_base_units() {
         assert_eq!(
-            parsed("OK|rta=12.5ms;50;100;0 pl=0%;20;60 used=2KB sent=7c air=-18C load1=0.5 up_seconds=3s"),
+            parse_and_describe("OK|rta=12.5ms;50;100;0 pl=0%;20;60 used=2KB sent=7c air=-18C load1=0.5 up_seconds=3s"),
             [
                 "rta_seconds 0.0125",
                 "pl_percent 0",
@@ -134,9 +136,9 @@ mod tests {
     }
 
     #[test]
-    fn a_label_or_unit_that_the_name_does_not_show_becomes_a_metric_label() {
+    fn a_label_or_unit_becomes_a_metric_label_if_it_is_not_part_of_the_metric_name() {
         assert_eq!(
-            parsed("OK | /=1B /var=2B 'Free space'=3% 'it''s a=b'=4 input=230V"),
+            parse_and_describe("OK | /=1B /var=2B 'Free space'=3% 'it''s a=b'=4 input=230V"),
             [
                 "value_bytes 1 label=/",
                 "value_bytes 2 label=/var",
@@ -148,26 +150,29 @@ mod tests {
     }
 
     #[test]
-    fn the_data_continues_after_a_bar_in_a_later_line() {
-        assert_eq!(parsed("OK x=9 | a=1\r\ny=9\nz=9 | b=2\nc=3\n"), ["a 1", "b 2", "c 3"]);
-        assert_eq!(parsed("a warning on stderr\nOK | a=1\n"), ["a 1"]);
+    fn performance_data_continues_after_a_pipe_character_in_a_later_line() {
+        assert_eq!(parse_and_describe("OK x=9 | a=1\r\ny=9\nz=9 | b=2\nc=3\n"), ["a 1", "b 2", "c 3"]);
+        assert_eq!(parse_and_describe("a warning on stderr\nOK | a=1\n"), ["a 1"]);
     }
 
     #[test]
-    fn decimal_commas_exponents_and_separating_commas_are_accepted() {
-        assert_eq!(parsed("OK | a=0,5s;1,0 b=1e-3 c=2, d=.5"), ["a_seconds 0.5", "b 0.001", "c 2", "d 0.5"]);
+    fn decimal_commas_and_exponents_are_accepted_and_so_are_commas_between_values() {
+        assert_eq!(
+            parse_and_describe("OK | a=0,5s;1,0 b=1e-3 c=2, d=.5"),
+            ["a_seconds 0.5", "b 0.001", "c 2", "d 0.5"]
+        );
     }
 
     #[test]
-    fn repeated_spaces_and_bars_do_not_become_part_of_a_label() {
-        assert_eq!(parsed("OK |  'a'=1   b=2|c=3"), ["a 1", "b 2", "c 3"]);
+    fn repeated_spaces_and_pipe_characters_do_not_become_part_of_a_label() {
+        assert_eq!(parse_and_describe("OK |  'a'=1   b=2|c=3"), ["a 1", "b 2", "c 3"]);
     }
 
     #[test]
     fn a_word_without_a_finite_number_is_skipped() {
         let output = "OK | a=U b= =1 c=1.2.3 d=NaN e=1e999 f=1e308TB g=12:30 h=5) word good=1";
-        assert_eq!(parsed(output), ["good 1"]);
-        assert!(parsed("a=1 b=2\n").is_empty());
+        assert_eq!(parse_and_describe(output), ["good 1"]);
+        assert!(parse_and_describe("a=1 b=2\n").is_empty());
     }
 
     #[test]

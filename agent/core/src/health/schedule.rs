@@ -38,8 +38,8 @@ pub struct Schedule {
 }
 
 impl Schedule {
-    /// Schedules or reschedules a check, with its first run `stagger` from now. Returns the check's run in flight, if
-    /// any, which is canceled.
+    /// Schedules or reschedules a check. The first run starts after the delay `stagger`. If the check has a run in
+    /// flight, cancels that run and returns its ID.
     pub fn start(&mut self, now: Instant, id: &str, interval: Duration, stagger: Duration) -> Option<RunId> {
         let called_off = self.stop(id);
         let until = align_to_tick(now + stagger, interval);
@@ -48,7 +48,7 @@ impl Schedule {
         called_off
     }
 
-    /// Unschedules a check. Returns the check's run in flight, if any, which is canceled.
+    /// Unschedules a check. If the check has a run in flight, cancels that run and returns its ID.
     pub fn stop(&mut self, id: &str) -> Option<RunId> {
         match self.entries.remove(id)?.phase {
             Phase::Waiting { until } => {
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn checks_due_at_nearly_the_same_time_share_a_tick() {
+    fn checks_run_on_the_same_tick_if_they_are_due_at_nearly_the_same_time() {
         let ms = |ms| Instant::from_start(Duration::from_millis(ms));
         let mut schedule = Schedule::default();
         schedule.start(instant_at(0), "a", SECOND, Duration::from_millis(260));

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// The approximate size of the code of running programs, which the kernel counts as available memory.
+/// The approximate memory that the code of running programs occupies. The kernel counts this memory as available.
 const RUNNING_CODE_ESTIMATE_KIB: u64 = 24 << 10;
 
 /// The assumed maximum rate at which a process fills memory: 2 GB per second.

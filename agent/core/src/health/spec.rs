@@ -171,7 +171,7 @@ pub struct CheckSpec {
     pub token: String,
     /// The source of the definition.
     pub origin: Origin,
-    /// The limits of one run, which are derived from the origin when the run starts.
+    /// The limits that apply to one run of the check. They are derived from `origin` when the run starts.
     #[serde(skip)]
     pub permit: Permit,
 }

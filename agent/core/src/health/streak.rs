@@ -1,7 +1,7 @@
 //! Thresholds of consecutive results that change a check's status.
 //!
-//! Passing and warning results count as successes, as Consul counts them.
-//! A result that does not reach its threshold changes neither the check's status nor its output.
+//! As in Consul, both passing and warning results count as successes. Until enough consecutive results have reached the
+//! threshold, neither the check's status nor its output changes.
 
 use crate::health::spec::CheckSpec;
 use crate::state::tables::Status;

@@ -26,7 +26,8 @@ pub(crate) fn truncate_output(mut note: String, bytes_max: usize) -> String {
     note
 }
 
-/// Formats a script's output, with a notice if the output was truncated. `tail` holds the last `kept` of `total` bytes.
+/// Formats a script's output, with a notice if the output was truncated. The script printed `total` bytes, and `tail`
+/// holds the last `kept` bytes.
 pub fn format_captured_output(tail: &str, kept: usize, total: u64) -> String {
     if total > kept as u64 { format!("Captured {kept} of {total} bytes\n...\n{tail}") } else { tail.to_owned() }
 }

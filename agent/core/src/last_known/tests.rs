@@ -22,7 +22,8 @@ fn value(table: &Table, number: u8) -> Option<Vec<u8>> {
     table.get(&key(number), &key(0)).map(|record| record.value.clone())
 }
 
-/// Completes all writes that are due. Returns their keys, and whether each write leaves a file.
+/// Completes all writes that are due. Returns the key of each write, with `true` if the write stores a file and `false`
+/// if it removes the file.
 fn write_all(table: &mut Table, now: Instant) -> Vec<(Digest, bool)> {
     let mut writes = Vec::new();
     while let Step::Write(write) = table.next_step(now) {
@@ -41,14 +42,14 @@ fn an_unchanged_result_is_not_written_again_after_a_restart() {
 }
 
 #[test]
-fn a_result_is_not_valid_in_another_context() {
+fn a_stored_result_is_returned_only_for_the_context_it_was_saved_in() {
     let mut table = Table::default();
     save(&mut table, 1, Class::Restriction, b"allow");
     assert_eq!([key(0), key(9)].map(|context| table.get(&key(1), &context).is_some()), [true, false]);
 }
 
 #[test]
-fn the_write_budget_delays_instances_but_not_restrictions() {
+fn the_write_budget_applies_to_instance_lists_but_not_to_restrictions() {
     let mut table = Table::default();
     let writes = (0..=200).map(|version| {
         save(&mut table, 1, Class::ProxyInstances, &[version]);
@@ -74,7 +75,7 @@ fn a_slow_response_does_not_replace_a_newer_one() {
 }
 
 #[test]
-fn a_change_during_a_write_is_written_afterward() {
+fn a_result_is_written_again_if_it_changes_during_a_write() {
     let mut table = Table::default();
     save(&mut table, 1, Class::Restriction, b"allow");
     let Step::Write(write) = table.next_step(START) else { panic!("no write") };
@@ -96,7 +97,7 @@ fn a_failed_write_is_repeated_after_a_delay() {
 }
 
 #[test]
-fn only_results_without_users_expire() {
+fn a_stored_result_expires_only_if_it_is_not_in_use() {
     let mut table = Table::default();
     [1, 2].into_iter().for_each(|number| table.load(START, key(number), record(Class::Restriction, b"key")));
     table.acquire(START, key(1), Class::Restriction);
@@ -104,7 +105,7 @@ fn only_results_without_users_expire() {
 }
 
 #[test]
-fn a_result_that_grows_too_large_removes_its_previous_version() {
+fn the_previous_version_of_a_result_is_removed_if_the_new_version_is_too_large() {
     let mut table = Table::default();
     table.load(START, key(1), record(Class::Restriction, b"allow"));
     assert!(!save(&mut table, 1, Class::Restriction, &vec![0; Class::Restriction.bytes_max()]));

@@ -1,9 +1,10 @@
 //! Autopilot: the leader's rules for adding, promoting and removing servers.
 //!
 //! [`Autopilot`] compares the servers in gossip with the Raft membership and returns one change at a time. A new server
-//! starts as a non-voter and is promoted after a stabilization period, so a flapping server cannot cost the quorum. A
-//! server that left is removed immediately. A failed server is removed only if a majority remains, or if another server
-//! has taken its name. See Consul's "Autopilot" page. [`bootstrap_servers`] selects the initial servers of a new cluster.
+//! starts as a non-voter and is promoted after a stabilization period, so a flapping server cannot cause a loss of
+//! quorum. A server that has left is removed immediately. A failed server is removed only if a majority remains, or if
+//! another server has taken its name. See Consul's "Autopilot" page. [`select_bootstrap_servers`] selects the initial
+//! servers of a new cluster.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -131,11 +132,11 @@ impl Autopilot {
     /// the change is applied or rejected.
     pub fn evaluate(&mut self, now: Instant, settings: &Settings, view: View<'_>) -> Option<MembershipChange> {
         self.update_health(now, settings, view);
-        remove_replaced_server(view)
-            .or_else(|| add_missing_server(view))
-            .or_else(|| remove_left_server(view))
-            .or_else(|| self.promote_stable_server(now, settings, view))
-            .or_else(|| self.remove_dead_server(now, settings, view))
+        plan_replaced_server_removal(view)
+            .or_else(|| plan_missing_server_addition(view))
+            .or_else(|| plan_left_server_removal(view))
+            .or_else(|| self.plan_stable_server_promotion(now, settings, view))
+            .or_else(|| self.plan_dead_server_removal(now, settings, view))
     }
 
     /// Returns each Raft server's health at the last evaluation, keyed by ID.
@@ -155,7 +156,12 @@ impl Autopilot {
     }
 
     /// Promotes a non-voter that has been healthy for long enough.
-    fn promote_stable_server(&self, now: Instant, settings: &Settings, view: View<'_>) -> Option<MembershipChange> {
+    fn plan_stable_server_promotion(
+        &self,
+        now: Instant,
+        settings: &Settings,
+        view: View<'_>,
+    ) -> Option<MembershipChange> {
         let is_stable = |peer: &&Peer| {
             let health = self.health.get(&peer.id).filter(|health| health.healthy);
             health.is_some_and(|health| now.saturating_since(health.since) >= settings.stabilization)
@@ -164,9 +170,9 @@ impl Autopilot {
         followers.filter(is_stable).map(|peer| MembershipChange::Promote(peer.id.clone())).next()
     }
 
-    /// Removes a dead server. A voter is removed only if fewer than half of the voters (rounded down) are dead and at
-    /// least `quorum_min` voters remain.
-    fn remove_dead_server(&self, now: Instant, settings: &Settings, view: View<'_>) -> Option<MembershipChange> {
+    /// Removes a dead server. A voter is removed only if the number of dead voters is below half the number of voters
+    /// (rounded down), and at least `quorum_min` voters remain.
+    fn plan_dead_server_removal(&self, now: Instant, settings: &Settings, view: View<'_>) -> Option<MembershipChange> {
         if !settings.cleanup_dead_servers {
             return None;
         }
@@ -181,8 +187,8 @@ impl Autopilot {
         voters.clone().find(is_dead).filter(|_| can_be_spared).map(|peer| MembershipChange::Remove(peer.id.clone()))
     }
 
-    /// Whether a server has failed, or has long been silent in Raft and unknown to gossip (which may have reaped the
-    /// server).
+    /// Whether a server counts as dead. A server is dead if gossip reports it as failed. A server that is unknown to
+    /// gossip, possibly because it was reaped, is dead once it has been silent in Raft for a long time.
     fn is_dead(&self, now: Instant, settings: &Settings, peer: &Peer, view: View<'_>) -> bool {
         let is_silent = peer.silence.is_none_or(|silence| silence > settings.last_contact_max);
         let is_missed = || {
@@ -213,7 +219,7 @@ fn presence(id: &str, view: View<'_>) -> Presence {
 
 /// Removes a server whose name now belongs to another server. The old server lost its disk or its host, and will not
 /// return.
-fn remove_replaced_server(view: View<'_>) -> Option<MembershipChange> {
+fn plan_replaced_server_removal(view: View<'_>) -> Option<MembershipChange> {
     let has_heir = |peer: &&Peer| {
         let is_heir =
             |known: &GossipServer| known.presence == Presence::Alive && known.name == peer.name && known.id != peer.id;
@@ -224,7 +230,7 @@ fn remove_replaced_server(view: View<'_>) -> Option<MembershipChange> {
 
 /// Adds a live server that is not in the Raft membership, or whose name or address has changed. A lone leader does not
 /// update its own entry, since no other server needs that entry.
-fn add_missing_server(view: View<'_>) -> Option<MembershipChange> {
+fn plan_missing_server_addition(view: View<'_>) -> Option<MembershipChange> {
     let is_as_known = |peer: &Peer, known: &GossipServer| {
         peer.id == known.id && peer.address == known.address && peer.name == known.name
     };
@@ -236,7 +242,7 @@ fn add_missing_server(view: View<'_>) -> Option<MembershipChange> {
 
 /// Removes a server that left. A server that is unknown to gossip is kept, because a restarted leader may not have
 /// discovered the other servers yet.
-fn remove_left_server(view: View<'_>) -> Option<MembershipChange> {
+fn plan_left_server_removal(view: View<'_>) -> Option<MembershipChange> {
     let left = |peer: &&Peer| {
         view.known.iter().any(|known| known.id == peer.id && known.presence == Presence::Gone) && peer.id != view.own_id
     };
@@ -268,7 +274,7 @@ pub enum BootstrapConflict {
 ///
 /// # Errors
 /// The servers' settings conflict, so waiting will not help. The message is meant for the log.
-pub fn bootstrap_servers(
+pub fn select_bootstrap_servers(
     expect: usize,
     candidates: &[Candidate],
 ) -> Result<Option<Vec<GossipServer>>, BootstrapConflict> {
@@ -287,15 +293,14 @@ pub fn bootstrap_servers(
     Ok((expecting.len() >= expect).then_some(expecting))
 }
 
-/// Returns the servers that the leader of `cluster` manages. The result excludes members of another cluster, and
-/// servers below the datacenter's feature `level`, which could not read the log.
+/// Returns the servers that the leader of `cluster` manages. The result excludes members of another cluster. It also
+/// excludes servers below the datacenter's feature `level`, because they would be unable to read the log.
 pub fn managed_servers(cluster: Option<u128>, level: Level, candidates: &[Candidate]) -> Vec<GossipServer> {
     let ours = candidates.iter().filter(|candidate| candidate.can_belong_to(cluster) && candidate.level >= level);
     ours.map(|candidate| candidate.server.clone()).collect()
 }
 
-/// Returns the live servers that are below the datacenter's feature level, and that `managed_servers` would otherwise
-/// include.
+/// Returns the live servers that `managed_servers` excludes only because they are below the datacenter's feature level.
 pub fn outdated_servers(cluster: Option<u128>, level: Level, candidates: &[Candidate]) -> Vec<&GossipServer> {
     let is_there =
         |candidate: &&Candidate| candidate.server.presence == Presence::Alive && candidate.can_belong_to(cluster);

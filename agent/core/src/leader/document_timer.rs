@@ -1,8 +1,8 @@
 //! The leader's timer for document expiration.
 //!
-//! The state orders documents by expiration time, so the timer stores only its next deadline, if any. Expiration
-//! follows the wall clock, which can be stepped, so the leader also looks for expired documents whenever it wakes for
-//! another reason.
+//! The replicated state already orders documents by expiration time, so the timer stores only the next deadline, if
+//! any. Expiration uses the wall clock, which can jump. The leader therefore does not rely on that deadline alone, and
+//! also looks for expired documents whenever it wakes for another reason.
 
 use std::time::Duration;
 
@@ -11,10 +11,12 @@ use crate::state::document::OPS_MAX;
 use crate::state::tables::{DocumentOp, UnixMs};
 use crate::state::{Command, State};
 
-/// The delay before the leader looks for expired documents again, because the write that deletes them may fail.
+/// After the leader proposes a deletion, it waits this long and then looks for expired documents again, because the
+/// deletion may have failed.
 pub(crate) const DELETE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The maximum time between two expiration checks, because an expiration time may exceed the range of an [`Instant`].
+/// The maximum time between two expiration checks. The limit is needed because an expiration time may exceed the range
+/// of an [`Instant`].
 const SLEEP_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// An event that the leader reports to the timer.

@@ -64,14 +64,16 @@ pub struct ServerTags {
 
 /// Returns the commands that bring the catalog up to date with `members`.
 ///
-/// The leader, named by `own_name`, never removes itself. With `forget_unknown`, agent nodes that match no member's
-/// name are removed. Set that flag only after the leader has had time to discover all members.
+/// `own_name` is the name of the leader, which never removes itself. If `forget_unknown` is set, an agent's node is
+/// removed from the catalog when no member has the node's name. Set that flag only after the leader has had time to
+/// discover all members.
 pub fn plan(members: &[Member], own_name: &str, forget_unknown: bool, state: &State) -> Vec<Command> {
     let own = fold_case(own_name);
     let living = members.iter().filter(|member| member.presence == Presence::Alive);
     let living: BTreeSet<&str> = living.map(|member| member.id.as_str()).collect();
     let one_by_one = |member: &Member| {
-        // If a live member has the ID of a failed member, the agent was renamed. Its old name counts as having left.
+        // If a live member has the ID of a failed member, the agent was renamed. Treat the member with the old name as
+        // if it had left.
         let is_renamed = member.presence == Presence::Failed && living.contains(member.id.as_str());
         let presence = if is_renamed { Presence::Gone } else { member.presence };
         [update_existing_node(member, state), reconcile_member(member, presence, &own, state)].into_iter().flatten()
@@ -93,7 +95,8 @@ pub fn plan(members: &[Member], own_name: &str, forget_unknown: bool, state: &St
     commands
 }
 
-/// Returns the command that updates a live member's existing node before the member is registered.
+/// Returns the command, if any, that updates or removes a live member's existing catalog node. The command must precede
+/// the member's registration.
 ///
 /// If the catalog has the member's name under another ID, the old host was replaced or lost its disk. The old node is
 /// deregistered, along with its sessions and its services, which are no longer at that address. A host that only
@@ -177,7 +180,7 @@ fn register_member_command(member: &Member, status: Status) -> Command {
     };
     let node =
         Node { id: member.id.clone(), name: member.name.clone(), address: member.address.clone(), ..Node::default() };
-    // The agent itself owns the rest of its node record (metadata, tagged addresses).
+    // Set `skip_node_update`, because the agent itself owns the rest of its node record (metadata, tagged addresses).
     Command::Register(Box::new(Register { node, skip_node_update: true, service, checks: vec![health] }))
 }
 
@@ -221,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn members_are_registered_once_in_an_empty_catalog() {
+    fn members_are_added_to_an_empty_catalog_and_are_not_registered_twice() {
         let members = [server_member(), client_member(Presence::Alive)];
         let state = state_with_members(&members);
         assert_eq!(state.nodes.len(), 2);
@@ -277,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn the_failure_of_a_replaced_host_does_not_affect_its_replacement() {
+    fn a_new_host_is_not_affected_when_its_predecessor_is_marked_as_failed() {
         let mut state = state_with_members(&[server_member(), client_member(Presence::Alive)]);
         let id = "0b6b2f4c-0000-4000-8000-000000000009".to_owned();
         let old = Member { id, ..client_member(Presence::Failed) };
@@ -305,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_agent_is_marked_critical_once_and_passing_on_recovery() {
+    fn a_failed_agent_is_marked_critical_once_and_is_marked_passing_when_it_recovers() {
         let mut state = state_with_members(&[server_member(), client_member(Presence::Alive)]);
         let health = |state: &State| {
             let check = state.checks.find("beta", SERF_HEALTH).unwrap();
@@ -320,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_agent_that_is_not_in_the_catalog_is_not_registered() {
+    fn a_failed_agent_is_not_registered_if_it_is_absent_from_the_catalog() {
         assert_eq!(leader_plan(&[client_member(Presence::Failed)], &State::default()), Vec::new());
     }
 
@@ -337,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_of_unknown_agents_are_removed_only_with_forget_unknown() {
+    fn nodes_of_unknown_agents_are_removed_only_if_forget_unknown_is_set() {
         let mut state = state_with_members(&[server_member(), client_member(Presence::Alive)]);
         let external =
             Register { node: Node { name: "external".to_owned(), ..Node::default() }, ..Register::default() };

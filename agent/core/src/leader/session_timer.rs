@@ -13,7 +13,7 @@ use crate::state::tables::{Session, SessionId};
 /// Time between two attempts to destroy an expired session.
 pub const DESTROY_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The multiple of its TTL after which a session that is not renewed expires.
+/// A session expires if it is not renewed within this multiple of its TTL.
 const TTL_MULTIPLIER: u32 = 2;
 
 /// A session and its TTL.
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn reporting_a_known_session_again_does_not_extend_its_deadline() {
+    fn a_session_deadline_is_not_extended_when_the_session_is_seen_again() {
         let mut timer = leader_timer_with_leases(&[lease("a", 10)]);
         timer.step(instant_at(15), Input::SessionSeen(lease("a", 10)));
         assert_eq!(timer.deadline().map(|(at, _)| at), Some(instant_at(20)));

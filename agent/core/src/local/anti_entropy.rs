@@ -76,7 +76,7 @@ pub enum SyncedRecords {
     GoneService(ServiceId),
     /// The removal of a check.
     GoneCheck(CheckId),
-    /// A write that replaces a denied check update.
+    /// A write that is sent in place of a check update that ACLs denied.
     Fallback(FallbackWrite),
 }
 
@@ -144,7 +144,7 @@ pub fn plan(node: &Node, view: &LocalView, pending: &UnsyncedRecords) -> Vec<(Co
         let register = Register { node: node.clone(), ..Register::default() };
         commands.push((Command::Register(Box::new(register)), vec![SyncedRecords::Node(Box::new(node.clone()))]));
     }
-    commands.extend(deregister_removed_records(node, pending));
+    commands.extend(plan_deregistrations(node, pending));
     let mut checks: BTreeMap<&str, Vec<Arc<LocalCheck>>> = BTreeMap::new();
     for check in pending.checks.iter().filter_map(|id| view.checks.get(id)) {
         checks.entry(&check.check.service_id).or_default().push(check.clone());
@@ -154,7 +154,8 @@ pub fn plan(node: &Node, view: &LocalView, pending: &UnsyncedRecords) -> Vec<(Co
         commands.push(register_command(node, Some(service.clone()), own));
     }
     for mut own in checks.into_values() {
-        // A command has one token, and a denied token must not block the checks that have other tokens.
+        // Send a separate command for each token. A command has only one token, and a denied token must not block the
+        // checks that have other tokens.
         own.sort_by(|a, b| a.spec.token.cmp(&b.spec.token));
         let by_token = own.chunk_by(|a, b| a.spec.token == b.spec.token);
         commands.extend(by_token.map(|checks| register_command(node, None, checks.to_vec())));
@@ -162,7 +163,7 @@ pub fn plan(node: &Node, view: &LocalView, pending: &UnsyncedRecords) -> Vec<(Co
     commands
 }
 
-fn deregister_removed_records(node: &Node, pending: &UnsyncedRecords) -> Vec<(Command, Vec<SyncedRecords>)> {
+fn plan_deregistrations(node: &Node, pending: &UnsyncedRecords) -> Vec<(Command, Vec<SyncedRecords>)> {
     let mut of_gone_services: BTreeMap<&str, Vec<SyncedRecords>> = BTreeMap::new();
     let mut commands = Vec::new();
     for (id, service_id) in &pending.gone_checks {

@@ -1,10 +1,10 @@
 //! Schedules anti-entropy syncs.
 //!
-//! The intervals match Consul's. A full sync runs every minute, plus jitter that grows with the cluster. It also runs
-//! 15 to 30 seconds after a failure, and soon after the servers change. Local changes are sent immediately, one batch
-//! at a time, except before the first full sync and during backoff. An external catalog change triggers a full sync
-//! within seconds. That delay grows with each further external change, so two agents that claim the same records cannot
-//! overload the servers.
+//! The intervals match Consul's. A full sync runs every minute, plus jitter that grows with the cluster size. A full
+//! sync also runs 15 to 30 seconds after a failure, and soon after the servers change. Local changes are sent
+//! immediately, one batch at a time, except before the first full sync and during backoff. An external catalog change
+//! triggers a full sync after a delay of a few seconds. That delay grows with each further external change, so two
+//! agents that claim the same records cannot overload the servers.
 
 use std::time::Duration;
 
@@ -16,8 +16,9 @@ use crate::backoff::Backoff;
 /// The base delay before a failed sync is retried. It is also the unit of the retry's jitter.
 const SYNC_RETRY_DELAY: Duration = Duration::from_secs(15);
 
-/// The unit of the jitter before a full sync after the servers change. Each doubling of the cluster beyond
-/// [`SMALL_CLUSTER_MEMBERS_MAX`] members adds one unit. Smaller clusters sync immediately.
+/// The unit of the jitter that delays a full sync after the servers change. A cluster of up to
+/// [`SMALL_CLUSTER_MEMBERS_MAX`] members syncs immediately. Each doubling of the cluster beyond that size adds one unit
+/// of jitter.
 const SERVERS_CHANGED_JITTER: Duration = Duration::from_secs(3);
 
 /// The minimum delay before a full sync after an external catalog change.
@@ -59,7 +60,8 @@ pub(super) struct SyncSchedule {
     recheck_at: Option<Instant>,
     /// The backoff that delays the full sync after the next external catalog change.
     recheck: Backoff,
-    /// Whether the catalog was seen to differ from the local state and has not matched it since.
+    /// Whether a change notification has shown that the catalog differs from the local state. The flag is cleared when
+    /// a comparison finds the catalog in sync.
     is_different: bool,
     may_write: bool,
     /// Whether the servers or the catalog changed while a request was in flight. If the request fails, that change may
@@ -89,7 +91,7 @@ impl SyncSchedule {
         self.cluster_size = members;
     }
 
-    /// Returns the action that is due. `pending` is whether there are changes to write.
+    /// Returns the action that is due. `pending` is true if there are changes to write.
     pub(super) fn next_action(&self, now: Instant, pending: bool) -> SyncAction {
         match self.phase {
             Phase::Reading | Phase::Writing { .. } => SyncAction::Rest,
@@ -109,7 +111,7 @@ impl SyncSchedule {
         self.is_hopeful = false;
     }
 
-    /// Records a completed comparison. `agrees` is whether the catalog was in sync.
+    /// Records a completed comparison. `agrees` is true if the catalog was in sync.
     pub(super) fn finish_comparison(&mut self, now: Instant, random: u64, agrees: bool) {
         self.phase = Phase::Idle;
         self.may_write = true;
@@ -118,7 +120,8 @@ impl SyncSchedule {
             self.is_different = false;
         }
         if self.is_hopeful {
-            // The servers or the agent's token changed during the read, so its result may be outdated.
+            // The servers or the agent's token changed while the catalog was being read. Compare again, because the
+            // result of that read may be outdated.
             self.schedule_recheck(now, random);
         }
         self.full_at =
@@ -152,7 +155,8 @@ impl SyncSchedule {
         let wait = if std::mem::take(&mut self.is_hopeful) {
             self.servers_changed_jitter(random)
         } else if self.is_different {
-            // Retry sooner, because newly started servers may not have a leader yet.
+            // The catalog is known to be out of sync. Retry sooner, because the servers may have just started and not
+            // have a leader yet.
             self.next_recheck_delay(random).min(retry)
         } else {
             retry
@@ -170,9 +174,11 @@ impl SyncSchedule {
     /// lack this node's records.
     pub(super) fn on_catalog_drift(&mut self, now: Instant, random: u64) {
         self.is_different = true;
-        // If the write in flight is rejected, this change may already have removed the cause.
+        // If a write is in flight, remember that the catalog changed. Should that write be rejected, the change may
+        // already have removed the cause of the rejection.
         self.is_hopeful |= matches!(self.phase, Phase::Writing { .. });
-        // Do not rely on that write to cause another notification, because it may leave the catalog unchanged.
+        // Schedule a comparison even if a write is in flight. The write may leave the catalog unchanged, and would then
+        // cause no further change notification.
         self.schedule_recheck(now, random);
     }
 
@@ -188,7 +194,8 @@ impl SyncSchedule {
         self.recheck.next_delay() + random_fraction(RECHECK_JITTER * jitter_multiplier(self.cluster_size), random)
     }
 
-    /// Returns the jitter after the servers change, so that a large cluster does not sync all at once.
+    /// Returns the random delay between a server change and the next full sync. The delay prevents the agents of a
+    /// large cluster from all syncing at once.
     fn servers_changed_jitter(&self, random: u64) -> Duration {
         random_fraction(SERVERS_CHANGED_JITTER * (jitter_multiplier(self.cluster_size) - 1), random)
     }

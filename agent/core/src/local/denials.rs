@@ -1,9 +1,11 @@
-//! Tracks the catalog updates that ACLs deny, and keeps traffic away from the failures that those updates would report.
+//! Tracks the catalog updates that ACLs deny. If a denied update would have reported a failure, this module keeps
+//! traffic away from the failed service or node.
 //!
-//! The token of a service or check can expire or lose its permissions, which would freeze its status in the catalog. The
-//! agent then falls back to writes that `node:write` already allows, so servers of any version accept them: it withdraws
-//! a failed service from the catalog, and updates the status of a node check. The service stays registered with the
-//! agent, and returns to the catalog when its own token can register it.
+//! The token of a service or check can expire or lose its permissions, which would freeze the status of that service or
+//! check in the catalog. The agent then uses the agent token for two kinds of fallback write: withdrawing a failed
+//! service from the catalog, and updating the status of a node check. `node:write` already allows both writes, so
+//! servers of any version accept them. A withdrawn service stays registered with the agent, and returns to the catalog
+//! once the service's own token is authorized to register it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,7 +19,7 @@ use crate::state::Command;
 use crate::state::catalog::SERF_HEALTH;
 use crate::state::tables::{CheckId, ServiceId, Status};
 
-/// A write with the agent token that replaces a denied check update.
+/// A write that the agent sends with the agent token, in place of a check update that was denied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FallbackWrite {
     /// Removes a failed service from the catalog.
@@ -52,7 +54,8 @@ impl Fallback {
 }
 
 impl Local {
-    /// Records that ACLs denied the write of `record` for the reason `denial`, or that the write succeeded.
+    /// Records the result of writing `record`. `denial` is the reason why ACLs denied the write, or `None` if the write
+    /// succeeded.
     pub(super) fn track_denial(&mut self, record: &SyncedRecords, denial: Option<&str>) {
         let update = match record {
             SyncedRecords::Node(_) => DeniedUpdate::Node,
@@ -65,7 +68,7 @@ impl Local {
         };
         match (&update, denial) {
             (DeniedUpdate::Check(id), Some(_)) => _ = self.fallback.denied_checks.insert(id.clone()),
-            (DeniedUpdate::Service(id), None) => self.end_withdrawal(id),
+            (DeniedUpdate::Service(id), None) => self.clear_withdrawn_mark(id),
             _ => {}
         }
         if self.view.denied.get(&update).map(String::as_str) != denial {
@@ -77,7 +80,7 @@ impl Local {
         }
     }
 
-    /// Forgets the denials and withdrawals that a comparison has shown to be outdated.
+    /// Removes the recorded denials and withdrawals that no longer apply, according to a comparison with the catalog.
     pub(super) fn forget_resolved_denials(&mut self, remote: &CatalogNodeRecords) {
         let is_pending = |update: &DeniedUpdate| match update {
             DeniedUpdate::Node => self.pending.node,
@@ -93,7 +96,7 @@ impl Local {
         }
         let listed: Vec<_> =
             self.view.withdrawn.iter().filter(|id| remote.services.contains_key(*id)).cloned().collect();
-        listed.iter().for_each(|id| self.end_withdrawal(id));
+        listed.iter().for_each(|id| self.clear_withdrawn_mark(id));
     }
 
     /// Adds the records that must accompany the pending changes. Otherwise, a service could return to the catalog
@@ -125,7 +128,8 @@ impl Local {
         for local in checks.filter(|local| !self.awaits_first_result(local)) {
             let check = &local.check;
             if check.service_id.is_empty() {
-                // The agent token must not let a hub fail the node, if the site has taken that permission away.
+                // Node checks from the hub get no fallback. If the site has revoked the hub's permission to mark the
+                // node as failing, the agent token must not bypass that decision.
                 let differs = self.fallback.node_checks.get(&check.id).is_some_and(|listed| *listed != check.status);
                 if differs && !local.spec.token.is_empty() && local.source != Source::Hub {
                     writes.push(FallbackWrite::NodeCheck(Arc::clone(local)));
@@ -134,7 +138,8 @@ impl Local {
                 failed_services.insert(&check.service_id);
             }
         }
-        // A service that is missing from the comparison is withdrawn too, because ACLs may hide it from the agent token.
+        // A failed service is withdrawn even if the last catalog read did not list it, because ACLs may hide the
+        // service from the agent token.
         failed_services
             .retain(|id| !self.view.withdrawn.contains(*id) && !self.fallback.critical_services.contains(*id));
         writes.extend(failed_services.into_iter().cloned().map(FallbackWrite::Withdraw));
@@ -165,13 +170,14 @@ impl Local {
         }
     }
 
-    fn end_withdrawal(&mut self, id: &str) {
+    fn clear_withdrawn_mark(&mut self, id: &str) {
         if self.view.withdrawn.remove(id).is_some() {
             self.mark_view_changed();
         }
     }
 
-    /// Whether a check may be critical only because it, or the local target of its alias, has had no result yet.
+    /// Whether a check's critical status may just mean that the check has no result yet. For an alias check with a
+    /// target on this node, the target's checks are examined instead.
     fn awaits_first_result(&self, local: &LocalCheck) -> bool {
         let has_no_result = |local: &LocalCheck| {
             local.check.status == Status::Critical

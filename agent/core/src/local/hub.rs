@@ -1,7 +1,8 @@
 //! The services and checks that a hub has assigned to this node.
 //!
-//! A local definition with the same ID takes precedence for as long as it exists. After a revision, the node runs all
-//! of the hub's checks again and tracks when the catalog has their results.
+//! A local definition takes precedence over a hub definition with the same ID, for as long as the local one exists.
+//! After the node applies a revision from the hub, it runs all of the hub's checks again and tracks when their results
+//! reach the catalog.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,13 +16,13 @@ use crate::health::spec::{CheckKind, CheckSpec, ServiceSpec};
 use crate::origin::Origin;
 use crate::state::tables::CheckId;
 
-/// The period over which the start times of rerun checks are randomly spread.
+/// When checks are run again, their start times are spread randomly over this period.
 const CHECK_RERUN_JITTER: Duration = Duration::from_millis(500);
 
 /// The state of the definitions from the hub.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HubStatus {
-    /// Whether every check has a result in the catalog that is newer than the last [`super::Input::Recheck`].
+    /// Whether every check has run since the last [`super::Input::Recheck`] and its result has reached the catalog.
     pub is_settled: bool,
     /// The services and checks whose registration was refused, each with its ID and the reason.
     pub refused: Vec<(String, Refusal)>,

@@ -62,7 +62,7 @@ pub type Plugins = BTreeMap<String, Option<Arc<Schema>>>;
 #[derive(Clone, Debug)]
 pub enum Input {
     /// An input from a token with limited permissions. The input is authorized and applied in the same step, so the
-    /// owner of a record cannot change in between. *Replies.*
+    /// owner of a record cannot change after the authorization. *Replies.*
     Restricted {
         /// The token's permissions.
         token: Arc<ResolvedToken>,
@@ -78,7 +78,8 @@ pub enum Input {
         input: Box<Input>,
     },
     /// Loads the configured and persisted definitions at startup. Configuration files override persisted records with
-    /// the same ID. *Replies* with the first refusal; all other definitions are registered.
+    /// the same ID. A refused definition does not prevent the others from being registered. *Replies* with the first
+    /// refusal, if any.
     Load {
         /// The definitions from configuration files.
         config: Definitions,
@@ -86,7 +87,8 @@ pub enum Input {
         persisted: PersistedState,
     },
     /// Reloads the configuration. Definitions from files are replaced. Definitions from the API and all check statuses
-    /// are kept. *Replies* with the first refusal; all other definitions are registered.
+    /// are kept. A refused definition does not prevent the others from being registered. *Replies* with the first
+    /// refusal, if any.
     Reload(Definitions),
     /// Replaces the services and checks from the hub. [`super::HubStatus`] lists the refused definitions.
     Hub(Arc<Definitions>),
@@ -152,9 +154,9 @@ pub enum Input {
         /// The result.
         outcome: Outcome,
     },
-    /// The catalog's records of a node that alias checks mirror.
+    /// The catalog's records of a node that is the target of alias checks.
     AliasNode {
-        /// The node, as the alias check names it.
+        /// The node name, as written in the alias check.
         node: NodeName,
         /// The node's records.
         remote: Box<CatalogNodeRecords>,
@@ -171,8 +173,8 @@ pub enum Input {
     /// Replaces the origin policy. Registered checks that the new policy denies become critical at their next run.
     /// *Replies.*
     Policy(Arc<Policy>),
-    /// Reports that this token has `agent:write`, so the stored registrations that were made with it get the origin
-    /// `Administrator`. *Replies.*
+    /// Reports that this token has `agent:write`. The stored registrations that were made with the token then get the
+    /// origin `Administrator`. *Replies.*
     Promote(Secret),
     /// The number of cluster members, which scales the jitter of full syncs.
     ClusterSize(usize),
@@ -254,8 +256,8 @@ pub enum Output {
         /// The token for each command; empty for the agent's own token.
         tokens: Vec<String>,
     },
-    /// Announce this agent to the servers. The catalog no longer has this node, so the servers may be new and know no
-    /// members.
+    /// Announce this agent to the servers. The catalog no longer has this node, so the servers may be new and may not
+    /// know any gossip members.
     Introduce,
     /// Store this record in the data directory.
     Persist(Record),
@@ -263,8 +265,8 @@ pub enum Output {
     ForgetService(ServiceId),
     /// Remove a check and its TTL state from the data directory.
     ForgetCheck(CheckId),
-    /// Watch these nodes, which alias checks mirror. Report each node's checks as [`Input::AliasNode`], now and
-    /// whenever they change.
+    /// Watch these nodes, because they are the targets of alias checks. Report each node's checks as
+    /// [`Input::AliasNode`], now and whenever they change.
     WatchNodes(Vec<NodeName>),
     /// The reply to the current input.
     Reply(Result<(), Refusal>),
@@ -329,10 +331,10 @@ pub enum Refusal {
     /// The token lacks a permission.
     #[error(transparent)]
     Denied(MissingPermission),
-    /// The definition's origin lacks the permission for one of its effects.
+    /// The definition would have an effect that is not permitted for its origin.
     #[error(transparent)]
     NotPermitted(Denial),
-    /// A container tried to replace a service that does not belong to a container.
+    /// A container tried to replace a service that was not registered for any container.
     #[error("the ID {0:?} belongs to a service that is not a container's: change SERVICE_ID")]
     NotOfContainer(ServiceId),
     /// A discoverer tried to change a service or check that it did not register.
@@ -348,7 +350,7 @@ pub enum Refusal {
     #[error("ServiceID {0:?} does not exist")]
     MissingService(ServiceId),
     /// Script checks are not enabled for the definition's source.
-    #[error("Scripts are disabled on this agent{}", scripts_remedy(*.0))]
+    #[error("Scripts are disabled on this agent{}", enable_scripts_hint(*.0))]
     ScriptsDisabled(Source),
     /// A check uses a plugin that is not declared here.
     #[error("Plugin {0:?} is not declared on this agent; declare it with a plugin block in the agent's configuration")]
@@ -396,7 +398,7 @@ pub enum Refusal {
     },
 }
 
-fn scripts_remedy(source: Source) -> &'static str {
+fn enable_scripts_hint(source: Source) -> &'static str {
     match source {
         Source::Api => " from remote calls; to enable, configure 'enable_script_checks' to true",
         Source::Config | Source::Hub => {

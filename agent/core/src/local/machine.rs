@@ -26,7 +26,7 @@ use crate::state::tables::{CheckId, Node, NodeName, ServiceId, Status};
 pub struct Settings {
     /// This node's catalog record. Its indexes are ignored.
     pub node: Node,
-    /// The initial policy on what definitions are allowed to do. `LocalView` has the current policy.
+    /// The initial policy that limits what service and check definitions may do. `LocalView` has the current policy.
     pub policy: Arc<Policy>,
     /// The plugins available to checks.
     pub plugins: Plugins,
@@ -43,7 +43,7 @@ pub struct Settings {
     pub output_bytes_max: usize,
     /// The interval between full syncs with the catalog, before jitter. `-dev` and tests may shorten it.
     pub sync_interval: Duration,
-    /// The random seed for staggering first check runs and syncs.
+    /// The random seed for staggering syncs and the first run of each check.
     pub seed: u64,
 }
 
@@ -65,7 +65,7 @@ impl Settings {
     }
 }
 
-/// The runtime state of a check that is not part of its catalog record.
+/// The parts of a check's runtime state that are not stored in the check's catalog record.
 #[derive(Debug, Default)]
 pub(super) struct CheckTracker {
     pub(super) streak: Streak,
@@ -103,11 +103,12 @@ pub struct Local {
     pub(super) unprobed: BTreeSet<CheckId>,
     /// The IDs of the alias checks.
     pub(super) aliases: BTreeSet<CheckId>,
-    /// The catalog's records of nodes that alias checks mirror.
+    /// The catalog's records of the nodes that are targets of alias checks.
     pub(super) mirrored: BTreeMap<NodeName, CatalogNodeRecords>,
-    /// The nodes that alias checks mirror, as last sent in `Output::WatchNodes`.
+    /// The nodes that are targets of alias checks, as last sent in `Output::WatchNodes`.
     pub(super) watched: BTreeSet<NodeName>,
-    /// The changed alias targets, as node and service ID (empty for the node itself).
+    /// The alias targets that have changed. Each is a node name and a service ID; the ID is empty if the target is a
+    /// node.
     pub(super) touched: BTreeSet<(NodeName, ServiceId)>,
     /// TTL check results from before the restart, retained until their checks are registered.
     pub(super) restored: BTreeMap<CheckId, TtlState>,

@@ -24,8 +24,9 @@ impl Local {
         self.mirrored.insert(node, remote);
     }
 
-    /// Reevaluates the aliases whose targets changed. An alias of an alias takes another round, so limiting the rounds
-    /// to the number of aliases plus one breaks any cycle.
+    /// Reevaluates the aliases whose targets changed. Evaluation runs in rounds, because an alias of an alias needs
+    /// another round. The number of rounds is limited to the number of aliases plus one, so that a cycle of aliases
+    /// cannot loop forever.
     pub(super) fn update_alias_checks(&mut self, now: Instant) {
         for _ in 0..=self.aliases.len() {
             let touched = std::mem::take(&mut self.touched);
@@ -35,7 +36,8 @@ impl Local {
             let results: Vec<_> =
                 self.aliases.iter().filter_map(|id| Some((id.clone(), self.evaluate_alias(id, &touched)?))).collect();
             for (id, Outcome { status, output }) in results {
-                // Checks that are aliases of each other must not grow each other's output without bound.
+                // Truncate the output, because two checks that are aliases of each other would otherwise grow it
+                // without bound.
                 let output = text::truncate_output(output, self.settings.output_bytes_max);
                 self.set_result(now, &id, Outcome { status, output });
             }
@@ -66,8 +68,8 @@ impl Local {
     }
 
     /// Updates the set of watched nodes to match the alias targets.
-    pub(super) fn watch_nodes(&mut self) {
-        let wanted: BTreeSet<NodeName> = self.aliases.iter().filter_map(|id| self.alias_target(id)).collect();
+    pub(super) fn update_watched_nodes(&mut self) {
+        let wanted: BTreeSet<NodeName> = self.aliases.iter().filter_map(|id| self.alias_target_node(id)).collect();
         let is_same = wanted.iter().eq(self.watched.iter());
         if !is_same {
             self.mirrored.retain(|node, _| wanted.contains(node));
@@ -76,7 +78,7 @@ impl Local {
         }
     }
 
-    fn alias_target(&self, id: &str) -> Option<NodeName> {
+    fn alias_target_node(&self, id: &str) -> Option<NodeName> {
         match &self.view.checks.get(id)?.spec.kind {
             CheckKind::Alias { node, .. } if !node.is_empty() => Some(node.clone()),
             _ => None,

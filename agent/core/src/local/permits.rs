@@ -1,4 +1,5 @@
-//! Derives the effects of checks and proxies, and authorizes them with the node's [`crate::origin::Policy`].
+//! Determines the effects that a check or proxy would have, and authorizes them with the node's
+//! [`crate::origin::Policy`].
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -29,8 +30,8 @@ impl Address {
         u16::try_from(self.port).ok().filter(|port| *port > 0)
     }
 
-    /// Returns the host's IP address; `None` for a loopback or unspecified address, and for a name, which may resolve
-    /// to a loopback address.
+    /// Returns the IP address in `host`. Returns `None` for a loopback or unspecified address. Also returns `None` for
+    /// a host name, because the name may resolve to a loopback address.
     fn non_loopback_ip(&self) -> Option<IpAddr> {
         let address = self.host.parse::<IpAddr>().ok()?.to_canonical();
         (!address.is_loopback() && !address.is_unspecified()).then_some(address)
@@ -71,7 +72,7 @@ impl ProxyAddresses {
         self.upstreams.iter().chain([&self.target])
     }
 
-    /// Whether this proxy forwards to an address of another service's proxy.
+    /// Whether `other` is the proxy of a different service, and this proxy forwards to one of the addresses of `other`.
     fn forwards_to_proxy(&self, other: &ProxyAddresses) -> bool {
         !self.service.eq_ignore_ascii_case(&other.service) && other.all().any(|address| address.overlaps(&self.target))
     }
@@ -81,7 +82,7 @@ impl LocalView {
     /// Authorizes a check of `service`, and returns the restrictions that apply when the check runs.
     ///
     /// # Errors
-    /// The check has an effect that its origin is not permitted to cause. The error is the first such effect.
+    /// The check has an effect that is not permitted for its origin. The error names the first such effect.
     pub fn authorize_check(&self, spec: &CheckSpec, service: Option<&Service>) -> Result<Permit, Denial> {
         let (policy, name) = (&self.policy, service.map_or("", |service| &service.name));
         let author = Author { origin: spec.origin, service: name };
@@ -94,7 +95,8 @@ impl LocalView {
                     [false, true] => ApiAccess::OwnToken,
                     [false, false] => ApiAccess::StatusOnly,
                 };
-                // The hub's checks are exempt, because a hub also monitors the services that the site has defined.
+                // The hub's checks may connect to the ports of any proxy, because a hub also monitors the services that
+                // the site has defined.
                 if spec.origin != Origin::Hub {
                     let proxied = service.and_then(|service| self.proxies.get(&service.id));
                     let service = proxied.map_or(name, |target| &target.service);
@@ -109,13 +111,14 @@ impl LocalView {
             CheckKind::Script { args: _ } | CheckKind::Docker { container: _, args: _ } => {
                 policy.authorize(author, Effect::RunCommand)?;
             }
-            // These checks send no data that the definition's author chose, and reveal only whether the address
-            // responds.
+            // These network checks need no permission: they send no data chosen by the definition's author, and reveal
+            // only whether the address responds.
             CheckKind::Tcp { address: _, use_tls: _, tls: _ }
             | CheckKind::Udp { address: _ }
             | CheckKind::Grpc { target: _, use_tls: _, tls: _ }
             | CheckKind::H2ping { address: _, use_tls: _, tls: _ }
-            // The `mirror` module decides whether an alias check copies its target's output.
+            // Alias checks need no permission here. The `mirror` module decides whether an alias check copies its
+            // target's output.
             | CheckKind::Alias { node: _, service: _ }
             | CheckKind::Ttl { ttl_ms: _ }
             | CheckKind::Fixed => {}
@@ -147,8 +150,8 @@ impl LocalView {
     /// Authorizes the registration of a check of `service`.
     ///
     /// # Errors
-    /// [`LocalView::authorize_check`] fails, or the policy forbids the check to use the port in its URL, so that every
-    /// run would fail.
+    /// Fails if [`LocalView::authorize_check`] fails. Also fails if the policy forbids the port in the check's URL,
+    /// because every run of the check would then fail.
     pub(super) fn authorize_new_check(&self, spec: &CheckSpec, service: Option<&Service>) -> Result<(), Denial> {
         let closed = self.authorize_check(spec, service)?.closed_ports;
         self.local_http_check_port(spec)
@@ -193,8 +196,8 @@ impl LocalView {
         self.port_conflicting_with_check(&service.id, &proxy).map_or(Ok(()), |port| Err(Denial::CheckedPort(port)))
     }
 
-    /// Returns a port that a registered check could no longer use if this proxy were registered. Only the operator's
-    /// proxies may take a port from an existing check.
+    /// Returns a port that a registered check uses and that registering `proxy` would close to that check. Only the
+    /// operator's proxies may take a port from an existing check.
     fn port_conflicting_with_check(&self, id: &str, proxy: &ProxyAddresses) -> Option<u16> {
         let author = Author { origin: proxy.origin, service: &proxy.service };
         let mut after = self.clone();
@@ -242,7 +245,7 @@ impl LocalView {
         }
     }
 
-    /// Whether a gateway or tunnel for `service` is forbidden to connect to a port of this host. Gateways and tunnels
+    /// Whether a gateway or tunnel for `service` is forbidden to connect to `port` on this host. Gateways and tunnels
     /// take their addresses from the catalog, which does not store the author of a record.
     pub fn is_port_closed_to_gateways(&self, service: &str, port: u16) -> bool {
         // Catalog records are as untrusted as a container's definitions, so apply the same restrictions.
@@ -258,7 +261,8 @@ impl LocalView {
             .filter(move |port| !self.policy.allows(author, Effect::ConnectToApi(*port)))
     }
 
-    /// Returns the loopback ports of other services' proxies that `author` must not connect to.
+    /// Returns the loopback ports that `author` must not connect to because they belong to the proxies of other
+    /// services.
     fn forbidden_proxy_ports(&self, author: Author<'_>) -> impl Iterator<Item = u16> {
         let local_port = |address: &Address| address.port().filter(|_| address.non_loopback_ip().is_none());
         let is_own = move |proxy: &ProxyAddresses| proxy.service.eq_ignore_ascii_case(author.service);

@@ -1,5 +1,5 @@
-//! Updates the origin of stored registrations from their token's current permissions, because version 0.7 stored no
-//! origin.
+//! Updates the origin of each stored registration according to the current permissions of its token. This is needed
+//! because version 0.7 stored no origin.
 
 use std::collections::BTreeSet;
 
@@ -25,7 +25,7 @@ impl Local {
 }
 
 impl LocalView {
-    /// Returns the tokens of the API registrations whose callers are not known to be administrators.
+    /// Returns the tokens that were used for API registrations and are not known to belong to administrators.
     pub fn unprivileged_tokens(&self) -> BTreeSet<&str> {
         let tokens = self.unprivileged_services().map(|local| local.token.as_str());
         tokens
@@ -41,12 +41,13 @@ impl LocalView {
 
     fn unprivileged_checks(&self) -> impl Iterator<Item = &CheckSpec> {
         let specs = self.checks.values().filter(|local| local.source == Source::Api).map(|local| &*local.spec);
-        // The origin makes no difference to a TTL check, and replacing the check would restart its timer.
+        // Skip TTL checks: the origin makes no difference to them, and replacing one would restart its timer.
         let specs = specs.filter(|spec| !matches!(spec.kind, CheckKind::Ttl { .. } | CheckKind::Fixed));
         specs.filter(|spec| spec.origin == Origin::Token && !self.is_external(&spec.service_id))
     }
 
-    /// Returns the token that registered a check. A check inside a service definition stores no token of its own.
+    /// Returns the token that registered a check. For a check inside a service definition, this is the service's token,
+    /// because such a check stores no token of its own.
     fn author_token<'a>(&'a self, spec: &'a CheckSpec) -> &'a str {
         match self.services.get(&spec.service_id) {
             Some(service) if spec.token.is_empty() && service.origin == Origin::Token => &service.token,

@@ -200,8 +200,8 @@ impl Local {
             Denial::Command => Refusal::ScriptsDisabled(source),
             denial => Refusal::NotPermitted(denial),
         })?;
-        // A check from the hub is exempt, because it may need a plugin version that is not active yet. Each run
-        // validates the config.
+        // Do not validate the plugin config of a check from the hub, because the check may need a plugin version that
+        // is not active yet. Each run validates the config.
         if let (CheckKind::Plugin { plugin, config }, Source::Api | Source::Config) = (&spec.kind, source) {
             self.validate_plugin_config(plugin, config)?;
         }
@@ -241,7 +241,7 @@ impl Local {
         if self.view.services.get(&id).is_some_and(|known| **known == local) {
             return;
         }
-        self.copy_service_to_checks(&local.service);
+        self.copy_service_fields_to_checks(&local.service);
         match ProxyAddresses::of(&local.service, origin).filter(|_| self.view.policy.runs_proxies) {
             Some(target) => self.view.proxies.insert(id.clone(), target),
             None => self.view.proxies.remove(&id),
@@ -254,7 +254,7 @@ impl Local {
     }
 
     /// Copies a service's name and tags to its checks.
-    fn copy_service_to_checks(&mut self, service: &Service) {
+    fn copy_service_fields_to_checks(&mut self, service: &Service) {
         let is_stale = |c: &Check| c.service_name != service.name || c.service_tags != service.tags;
         let stale: Vec<_> =
             self.view.checks_of(&service.id).filter(|c| is_stale(&c.check)).map(|c| c.check.id.clone()).collect();
@@ -309,7 +309,8 @@ impl Local {
     fn catalog_record(&self, spec: &CheckSpec, previous: Option<&LocalCheck>) -> Check {
         let restored = self.restored.get(&spec.id).filter(|_| matches!(spec.kind, CheckKind::Ttl { .. }));
         let (status, output) = match (previous, restored) {
-            // Such a check never runs: it marks a container's service as unavailable, and its notes give the reason.
+            // A container's `Fixed` check never runs. It marks the container's service as unavailable, and its notes
+            // give the reason.
             _ if matches!(spec.kind, CheckKind::Fixed) && spec.origin == Origin::Container => {
                 (Status::Critical, spec.notes.clone())
             }
@@ -365,7 +366,7 @@ impl Local {
                 }
             }
         }
-        self.watch_nodes();
+        self.update_watched_nodes();
     }
 
     /// Moves the next run of a probed check to a random time within `spread`, or within the check's interval if the
@@ -411,7 +412,7 @@ impl Local {
     pub(super) fn remove_check(&mut self, id: &str) {
         let Some(check) = self.view.checks.remove(id) else { return };
         self.unschedule_check(id);
-        self.watch_nodes();
+        self.update_watched_nodes();
         self.timers.cancel(&Alarm::Flush(id.to_owned()));
         self.view.denied.remove(&DeniedUpdate::Check(id.to_owned()));
         self.tracks.remove(id);

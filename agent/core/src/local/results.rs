@@ -65,7 +65,8 @@ impl Local {
             {
                 self.pending.checks.insert(id.to_owned());
             }
-            // An interim warning before `failures_before_critical` is reached is not the final result.
+            // A failing check reports an interim warning until its failures reach `failures_before_critical`. Stop
+            // waiting for the check's result only when the reported status equals the probe's status.
             if status == outcome.status {
                 self.awaited.remove(id);
             }
@@ -138,7 +139,7 @@ impl Local {
         self.timers.set(alarm, now + wait);
     }
 
-    /// Deregisters services with a check that has been critical for longer than the check's
+    /// Deregisters a service if one of its checks has been critical for longer than that check's
     /// `deregister_critical_service_after`.
     pub(super) fn deregister_critical_services(&mut self, now: Instant) {
         let mut overdue: Vec<(CheckId, String)> = Vec::new();

@@ -1,11 +1,12 @@
 //! Keeps healthy services available across a restart of their agent.
 //!
 //! A check starts as critical, and its first probe would be up to a whole interval away. Syncing that status would
-//! remove a healthy service from DNS and templates. Instead, the checks that an agent starts with are probed soon, and
-//! until then take their status from the catalog. The service may have stopped with the agent, so that first probe
-//! ignores the failure thresholds.
+//! remove a healthy service from DNS and templates. Instead, the agent schedules an early probe for each check that it
+//! loads at startup. Until that probe, the check takes its status from the catalog. The service may have stopped
+//! together with the agent, so that first probe ignores the failure thresholds.
 //!
-//! An agent that left the cluster has no records in the catalog. Its templates wait for [`LocalView::is_starting`].
+//! If the agent left the cluster before the restart, the catalog has no statuses to restore. The agent's templates wait
+//! until [`LocalView::is_starting`] is false.
 //!
 //! [`LocalView::is_starting`]: super::LocalView::is_starting
 
@@ -22,15 +23,15 @@ use crate::state::tables::Status;
 /// The minimum period over which the first probes after a start are spread.
 const FIRST_PROBE_WINDOW_MIN: Duration = Duration::from_secs(2);
 
-/// The time that each check adds to the period over which first probes are spread. Otherwise, many checks could
-/// overload the host and time out.
+/// The time that each check adds to the period over which the first probes are spread. Without this addition, a large
+/// number of probes could overload the host and time out.
 const FIRST_PROBE_WINDOW_PER_CHECK: Duration = Duration::from_millis(10);
 
 /// The longest time for which an agent counts as starting. The limit is needed because the servers may be unreachable.
 const STARTUP_PHASE_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Local {
-    /// Schedules early first probes for the checks that the agent starts with.
+    /// Schedules an early first probe for each check that was loaded at startup.
     pub(super) fn begin_startup(&mut self, now: Instant) {
         let unknown = self.view.checks.values().filter(|local| self.has_default_status(local));
         let specs: Vec<_> = unknown.map(|local| local.spec.clone()).collect();
@@ -56,8 +57,8 @@ impl Local {
             let is_same = known.kind == check.kind
                 && known.service_id == check.service_id
                 && !drift.pending.services.contains(&check.service_id);
-            // Restore a status only if a probe confirms it soon. A check that was registered after startup may not run
-            // for a whole interval.
+            // Restore a status only if a probe will confirm it soon. A check that was registered after startup may not
+            // run for a whole interval.
             let is_confirmed_soon = self.unprobed.contains(id) || self.tracks.get(id)?.streak.is_succeeding();
             (is_same && is_confirmed_soon && known.status != Status::Critical && self.has_default_status(local))
                 .then(|| (id.clone(), Outcome { status: known.status, output: known.output.clone() }))
@@ -68,7 +69,8 @@ impl Local {
         }
     }
 
-    /// Ends the startup phase once the catalog has an actual status for each check, instead of the default status.
+    /// Ends the startup phase once the status of every check in the catalog is a real result rather than the default,
+    /// or once the startup timeout has passed.
     pub(super) fn end_startup_if_synced(&mut self) {
         let is_synced = self.has_compared && self.unprobed.is_empty() && self.pending.is_empty();
         if self.view.is_starting && (is_synced || !self.timers.is_set(&Alarm::Startup)) {

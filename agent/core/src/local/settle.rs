@@ -55,7 +55,8 @@ impl Local {
     }
 
     fn start_catalog_write(&mut self) {
-        // Fallback writes get their own batch, so that a withdrawal cannot overtake a registration of the same service.
+        // Send fallback writes in a separate batch, so that a write that withdraws a service from the catalog cannot
+        // overtake a write that registers the same service.
         let mut planned = self.plan_fallback_writes();
         if planned.is_empty() {
             if self.pending.is_empty() {
@@ -85,8 +86,8 @@ impl Local {
         tokens.into_iter().find(|token| !token.is_empty()).unwrap_or_default().to_owned()
     }
 
-    /// Returns the check's token, falling back to its service's: a service and its checks are registered with one
-    /// token.
+    /// Returns the check's token, or its service's token if the check has none. A service and its checks are registered
+    /// with the same token.
     pub(super) fn token_of_check<'a>(&'a self, check: &'a LocalCheck) -> &'a str {
         let of_service = || self.view.services.get(&check.check.service_id).map_or("", |service| &service.token);
         if check.spec.token.is_empty() { of_service() } else { &check.spec.token }
@@ -142,7 +143,8 @@ impl Local {
 
     fn apply_drift(&mut self, Drift { pending, tags }: Drift) {
         let before = std::mem::replace(&mut self.pending, pending);
-        // The comparison sees only records that the agent token can read. A record with its own token may be hidden.
+        // Keep the pending removals of records that have their own token. The comparison with the catalog may have
+        // missed those records, because it sees only the records that the agent token can read.
         let services = before.gone_services.into_iter().filter(|id| self.parting_services.contains_key(id));
         self.pending.gone_services.extend(services);
         let checks = before.gone_checks.into_iter().filter(|(id, _)| self.parting_checks.contains_key(id));
@@ -188,7 +190,8 @@ impl Local {
         }
     }
 
-    /// Records whether ACLs denied the write of these records. `denial` is the reason.
+    /// Records whether ACLs denied the write of these records. `denial` is the reason, or `None` if the write was not
+    /// denied.
     fn record_acl_denials(&mut self, covered: &[SyncedRecords], denial: Option<&str>) {
         let is_blocked = denial.is_some();
         for covered in covered {

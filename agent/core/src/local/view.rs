@@ -25,8 +25,8 @@ pub enum Source {
 }
 
 impl Source {
-    /// Returns the origin of a definition from this source. The origin of an API registration is `named`; every other
-    /// source has one fixed origin.
+    /// Returns the origin of a definition from this source. For an API registration, returns the argument `named`.
+    /// Every other source has one fixed origin.
     pub(super) fn origin(self, named: Origin) -> Origin {
         match self {
             Source::Api => named,
@@ -93,15 +93,16 @@ pub struct LocalView {
     pub checks: OrdMap<CheckId, Arc<LocalCheck>>,
     /// The services whose last registration in the catalog was denied by ACLs.
     pub blocked: OrdSet<ServiceId>,
-    /// The catalog updates whose last attempt ACLs denied, each with the reason.
+    /// The catalog updates that ACLs denied at the last attempt, each with the reason.
     pub denied: OrdMap<DeniedUpdate, String>,
-    /// The failed services that the agent keeps out of the catalog, because ACLs deny the updates of their checks.
+    /// The services that the agent keeps out of the catalog, because a check failed and ACLs denied the check's update.
+    /// A service stays in this set until it is back in the catalog, even if its checks pass again.
     pub withdrawn: OrdSet<ServiceId>,
     /// The state of the definitions from the hub.
     pub hub: Arc<HubStatus>,
     /// Whether the first results of the checks loaded at startup have yet to reach the catalog.
     pub is_starting: bool,
-    /// The policy on what definitions are allowed to do.
+    /// The policy that limits what service and check definitions may do.
     pub policy: Arc<Policy>,
     /// The addresses of the proxies that this agent runs, by the proxy's ID.
     pub proxies: OrdMap<ServiceId, ProxyAddresses>,

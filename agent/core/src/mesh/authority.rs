@@ -19,12 +19,12 @@ pub(crate) const MESH_CA_DOCUMENT_ID: &str = "current";
 /// The default lifetime of a leaf certificate.
 const LEAF_TTL_MS: u64 = 72 * 3600 * 1000;
 
-/// The bounds of `LeafCertTTL`.
+/// The minimum and maximum of `LeafCertTTL`.
 const LEAF_TTL_MS_MIN: u64 = 3600 * 1000;
 const LEAF_TTL_MS_MAX: u64 = 365 * 24 * 3600 * 1000;
 
-/// The safety margin for root renewal. Near its expiry, a root can sign only leaf certificates with a shortened
-/// lifetime. The root is renewed this long before that period begins.
+/// The safety margin for root renewal. When a root is close to expiry, the CA must shorten the lifetime of the leaf
+/// certificates that the root signs. The root is renewed this long before the shortening would begin.
 const ROOT_RENEWAL_MARGIN_MS: u64 = 30 * 24 * 3600 * 1000;
 
 /// A root certificate. A replaced root stays trusted until its leaf certificates have expired.
@@ -91,7 +91,7 @@ impl MeshCaRecord {
     }
 
     /// Returns the cluster ID up to its first dash. This prefix appears in the common names of certificates.
-    pub(super) fn short_id(&self) -> &str {
+    pub(super) fn short_cluster_id(&self) -> &str {
         self.trust_domain.split('-').next().unwrap_or_default()
     }
 

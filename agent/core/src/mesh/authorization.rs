@@ -4,7 +4,7 @@ use super::authority::SpiffeId;
 use super::intention::{Decision, authorize_whole_connection};
 use super::namespaced::NamespacedName;
 use crate::acl::Default as DefaultPolicy;
-use crate::peering::PEERING_DISABLED;
+use crate::peering::PEERING_DISABLED_MESSAGE;
 use crate::state::State;
 
 /// A connection whose client certificate has been verified.
@@ -14,7 +14,8 @@ pub struct Connection<'a> {
     pub target: &'a str,
     /// The identity in the client certificate.
     pub client: &'a SpiffeId,
-    /// The name of the peer whose root certificates verified the client certificate; otherwise empty.
+    /// The name of the peer whose root certificates verified the client certificate. Empty if the certificate was not
+    /// verified with a peer's roots.
     pub peer: &'a str,
 }
 
@@ -45,12 +46,13 @@ impl ConnectionPolicy {
         let Connection { target, client, peer: verified_peer } = connection;
         let denied = |reason| Decision { allowed: false, reason };
         let peer = state.peer_by_trust_domain(&client.trust_domain).map(|peer| peer.name).unwrap_or_default();
-        // Without this check, the services of a deleted peer would count as local services with the same names.
+        // Reject the client if its trust domain does not map to the peer whose roots verified it. Otherwise, the
+        // services of a deleted peer would be treated as local services with the same names.
         if !verified_peer.is_empty() && peer != verified_peer {
             return denied(format!("the peering with {verified_peer} was deleted"));
         }
         if !peer.is_empty() && self.peering_disabled {
-            return denied(PEERING_DISABLED.to_owned());
+            return denied(PEERING_DISABLED_MESSAGE.to_owned());
         }
         if !peer.is_empty() && !state.is_exported_to(&peer, target) {
             return denied(format!("{target} is not exported to peer {peer}"));
@@ -97,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_can_connect_only_with_a_current_peering_and_to_an_exported_service() {
+    fn a_connection_from_a_peer_requires_an_existing_peering_and_an_exported_service() {
         let open = ConnectionPolicy::default();
         assert!(allows(open, "east.consul", "east", "db"));
         assert!(!allows(open, "east.consul", "east", "log"));
@@ -106,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn the_precedence_is_intentions_then_the_intention_default_then_the_acl_default() {
+    fn intentions_and_the_default_intention_policy_override_the_default_acl_policy() {
         let deny = ConnectionPolicy { acl_default: Some(DefaultPolicy::Deny), ..ConnectionPolicy::default() };
         assert!(allows(deny, "local.consul", "", "db"));
         assert!(!allows(deny, "east.consul", "east", "db"), "the intention is for the local web");

@@ -1,8 +1,9 @@
 //! Typed views of the JSON in config entries.
 //!
-//! [`blocks!`] describes each field once, and generates both the schema for [`super::shape::read`] and a struct that
-//! borrows from the result. Decoding a struct never fails: a missing or null field is empty, and an unknown field is
-//! skipped. A free-form field has the type `&Value`, and keeps the spelling in which it was written.
+//! [`blocks!`] takes one description of each field and generates two things: the schema for [`super::shape::read`], and
+//! a struct that borrows from the JSON that `read` returns. Decoding a struct never fails: a missing or null field is
+//! empty, and an unknown field is skipped. A free-form field has the type `&Value`, and keeps the spelling in which it
+//! was written.
 
 use std::collections::BTreeMap;
 
@@ -17,8 +18,8 @@ use super::shape::Shape;
 /// "JsonName" as member: Type, visibility, effect;
 /// ```
 ///
-/// The type implements [`Field`]. The visibility is a [`super::shape::FieldVisibility`], and the effect is a
-/// [`super::shape::Effect`]. A field without `as member` is only part of the schema.
+/// `Type` must implement [`Field`]. `visibility` is a [`super::shape::FieldVisibility`], and `effect` is a
+/// [`super::shape::Effect`]. A field without `as member` appears in the schema but not in the struct.
 macro_rules! blocks {
     ($(
         $(#[$doc:meta])*

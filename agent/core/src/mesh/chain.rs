@@ -133,8 +133,8 @@ pub fn compile(find: &EntryLookup<'_>, question: &ChainRequest<'_>) -> Result<Ch
 }
 
 impl State {
-    /// Compiles a chain from the stored config entries. A blocking query watches the topic of the `ConfigEntry`
-    /// collection.
+    /// Compiles a chain from the stored config entries. To wait for changes to the chain, a blocking query watches the
+    /// topic of the `ConfigEntry` collection.
     pub fn discovery_chain(&self, question: &ChainRequest<'_>) -> QueryResult<Result<Chain, ChainError>> {
         let value = compile(&|kind, name| Entry::find(self, kind, name), question);
         QueryResult { index: self.documents_change_index(Collection::ConfigEntry).max(1), value }
@@ -166,7 +166,7 @@ impl Compiler<'_> {
 
     /// Rejects a target whose protocol differs from the chain's.
     fn check_protocol(&self, target: &TargetKey) -> Result<(), ChainError> {
-        // Only the peer knows the protocol of its services.
+        // Skip the check for a peer's service, because only the peer knows that service's protocol.
         if !target.peer.is_empty() {
             return Ok(());
         }
@@ -420,8 +420,8 @@ fn merge_split_headers(inner: &ServiceSplit<'_>, outer: &ServiceSplit<'_>) -> Va
     let combined = blocks.into_iter().filter_map(|(field, inner, outer)| {
         let changes = match (HeaderChanges::read(inner), HeaderChanges::read(outer)) {
             (Ok(inner), Ok(outer)) => inner.merge_with_outer(&outer).to_api_json(),
-            // An earlier version stored an invalid header block. The block stays in the chain, so that proxies reject
-            // the requests.
+            // An invalid header block can only have been stored by an earlier version. Keep the block in the chain, so
+            // that proxies reject the requests.
             (Err(_), _) => inner.clone(),
             (_, Err(_)) => outer.clone(),
         };
@@ -433,8 +433,13 @@ fn merge_split_headers(inner: &ServiceSplit<'_>, outer: &ServiceSplit<'_>) -> Va
 /// Verifies that a change does not break any chain that compiled before the change.
 ///
 /// # Errors
-/// The first new compilation error.
-pub fn check_change(before: &[Entry], after: &[Entry], changed: &str, datacenter: &str) -> Result<(), ChainError> {
+/// The change breaks a chain that compiled successfully before. Returns the compilation error of the first such chain.
+pub fn check_chains_after_change(
+    before: &[Entry],
+    after: &[Entry],
+    changed: &str,
+    datacenter: &str,
+) -> Result<(), ChainError> {
     fn entries_by_id(entries: &[Entry]) -> BTreeMap<(Kind, String), &Entry> {
         entries.iter().map(|entry| ((entry.kind, entry.name.to_lowercase()), entry)).collect()
     }

@@ -11,7 +11,7 @@ use crate::replication::records::SOURCE_DATACENTER_FIELD;
 use crate::state::State;
 use crate::state::tables::{Collection, Document, DocumentOp, Index};
 
-/// The entry name for singleton kinds.
+/// The fixed entry name of `proxy-defaults` and `mesh`. Each of these kinds has only one entry.
 const SINGLETON_ENTRY_NAME: &str = "global";
 
 /// The fields that every kind accepts in addition to its own fields. The two indexes are ignored on input.
@@ -71,7 +71,8 @@ pub fn field_order(kind: Option<Kind>) -> Vec<&'static str> {
     ["Kind", "Name"].into_iter().chain(own).chain(["Meta", "CreateIndex", "ModifyIndex"]).collect()
 }
 
-/// Returns the fields of the object at `path` in an entry, or `None` if the schema has no object with fixed fields there.
+/// Returns the field names of the object at `path` in an entry. Returns `None` if the schema does not define an object
+/// with fixed fields at that path.
 #[must_use]
 pub fn field_names_at(kind: Kind, path: &[&str]) -> Option<Vec<&'static str>> {
     let own = shape::fields_at(&shape::Shape::Object(kind.fields()), path)?.iter().map(|field| field.name);
@@ -122,7 +123,7 @@ impl Entry {
                 return Err(DecodeError::Tenancy { field: tenancy, value: text(tenancy).to_owned() });
             }
         }
-        // Only newer kinds have `Meta`, but it is accepted for all kinds.
+        // Accept `Meta` for every kind, although only the newer kinds define that field.
         let meta = own.iter().find(|(name, _)| name.eq_ignore_ascii_case("meta")).map(|(name, _)| name.clone());
         let meta = meta.and_then(|name| own.remove(&name)).filter(|meta| !meta.is_null());
         let mut members = shape::read(&own.into(), kind.fields())?;
@@ -185,7 +186,8 @@ impl Entry {
         entries.filter(|entry| kind.is_none_or(|kind| entry.kind == kind)).collect()
     }
 
-    /// The feature level at which every agent understands the entry and enforces its restrictions.
+    /// Returns the feature level that this entry requires of the datacenter. At that level, every agent understands the
+    /// entry and enforces the entry's restrictions.
     #[must_use]
     pub fn required_feature_level(&self) -> Level {
         let restricts = |http: &Value| Normalization::parse(http).is_ok_and(Normalization::has_restrictions);
@@ -262,7 +264,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_entry_round_trips_through_its_document() {
+    fn a_config_entry_is_unchanged_after_conversion_to_a_document_and_back() {
         let written = json!({
             "kind": "service-defaults", "name": "Web", "protocol": "http", "external_sni": "a.b", "meta": {"a": "b"},
             "namespace": "default", "ModifyIndex": 7,

@@ -1,8 +1,8 @@
-//! Everything that a proxy needs to authorize the callers of one service without a server.
+//! Everything that a proxy needs to authorize the callers of one service without contacting a server.
 //!
-//! [`InboundRules`] makes the same decisions as [`ConnectionPolicy::authorize`], from an [`InboundPolicy`] instead of
-//! the whole state. The policy contains config entries as they are stored, so a proxy interprets them by the rules of
-//! the proxy's own version.
+//! [`InboundRules`] makes the same decisions as [`ConnectionPolicy::authorize`], but uses an [`InboundPolicy`] instead
+//! of the whole state. The policy contains config entries as they are stored, so each proxy interprets the entries
+//! according to its own software version.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,12 +19,12 @@ use super::entry::Entry;
 use super::intention::Decision;
 use super::jwt_provider::RemoteJwks;
 use crate::fleet::policy::forbidden_sites;
-use crate::peering::PEERING_DISABLED;
+use crate::peering::PEERING_DISABLED_MESSAGE;
 use crate::state::State;
 use crate::state::tables::{Collection, Index};
 use crate::watch::Topic;
 
-/// The collections with intentions, peerings, the local trust domain and sites.
+/// The document collections that store intentions, peerings, the local trust domain and sites.
 const INBOUND_POLICY_COLLECTIONS: [Collection; 4] =
     [Collection::ConfigEntry, Collection::Authority, Collection::MeshAuthority, Collection::Site];
 
@@ -40,7 +40,7 @@ pub struct InboundPolicy {
     pub peering_disabled: bool,
     /// The peers, by trust domain in lowercase.
     pub peers: BTreeMap<String, PeerAccess>,
-    /// The sites that no site policy allows to reach the service.
+    /// The sites that must not reach the service, because no site policy grants them access.
     pub forbidden_sites: BTreeSet<String>,
     /// The total number of sites.
     pub site_count: u32,
@@ -78,7 +78,8 @@ impl InboundPolicy {
             entries.borrow_mut().insert(Entry::id(kind, name), copy);
             Some(entry)
         };
-        // Compile the intentions only so that `find` records the entries that they need.
+        // Compile the intentions and discard the result. The only purpose is to let `find` record the config entries
+        // that the intentions depend on.
         let _ = ServiceIntentions::read(&find, service);
         let peers = state.peers().into_iter().filter_map(|peer| {
             let trust_domain = peer.content.known.trust_domain.to_ascii_lowercase();
@@ -108,7 +109,7 @@ impl InboundPolicy {
             .max(1)
     }
 
-    /// Returns the topics that signal a change that may affect a policy.
+    /// Returns the topics that are notified when a policy may have changed.
     #[must_use]
     pub fn topics() -> Vec<Topic> {
         INBOUND_POLICY_COLLECTIONS.into_iter().map(Topic::documents).collect()
@@ -148,19 +149,20 @@ impl InboundRules {
         }
     }
 
-    /// Authorizes a caller's connection. `verified_peer` is the peer whose roots verified the caller's certificate, or
-    /// empty.
+    /// Authorizes a caller's connection. `verified_peer` is the peer whose root certificates verified the caller's
+    /// certificate. It is empty if the certificate was not verified with a peer's roots.
     #[must_use]
     pub fn authorize_connection(&self, client: &SpiffeId, verified_peer: &str) -> Access {
         let (service, datacenter) = (&self.service, &client.datacenter);
         let peer = self.peers.get(&client.trust_domain.to_ascii_lowercase());
         let name = peer.map_or("", |peer| &peer.name);
         match peer {
-            // Without this check, the services of a deleted peer would count as local services with the same names.
+            // Reject the caller if its trust domain does not map to the peer whose roots verified it. Otherwise, the
+            // services of a deleted peer would be treated as local services with the same names.
             _ if !verified_peer.is_empty() && name != verified_peer => {
                 Access::Deny(format!("the peering with {verified_peer} was deleted"))
             }
-            Some(_) if self.peering_disabled => Access::Deny(PEERING_DISABLED.to_owned()),
+            Some(_) if self.peering_disabled => Access::Deny(PEERING_DISABLED_MESSAGE.to_owned()),
             Some(peer) if !peer.exported => Access::Deny(format!("{service} is not exported to peer {name}")),
             None if self.forbidden_sites.contains(&datacenter.to_ascii_lowercase()) => {
                 Access::Deny(format!("no site policy grants datacenter {datacenter} access to service {service}"))

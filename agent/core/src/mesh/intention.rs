@@ -36,7 +36,8 @@ pub struct Intention {
     pub destination: NamespacedName,
     /// The action: `allow` or `deny`; empty if the action depends on the request.
     pub action: String,
-    /// The name of a field whose condition cannot be evaluated from the connection alone.
+    /// The name of a field whose condition cannot be evaluated from the connection alone, such as `JWT` or
+    /// `Permissions`; `None` if the intention has no such condition.
     pub condition: Option<&'static str>,
     /// The HTTP permissions, under the field names of the API.
     pub permissions: Vec<Value>,
@@ -60,7 +61,7 @@ pub enum IntentionError {
     /// The intention is invalid. Each item describes one problem.
     #[error("{}", error_list(.0))]
     Invalid(Vec<String>),
-    /// The given intention already has the same source and destination.
+    /// Another intention with the same source and destination already exists. Holds the existing intention.
     #[error("duplicate intention found: {}", .0.format_one_line())]
     Duplicate(Box<Intention>),
 }
@@ -83,7 +84,8 @@ impl Intention {
             ("Permissions", !values_at_path(source.permissions, "").is_empty()),
         ];
         let condition = foreign.or(http.into_iter().find_map(|(field, is_set)| is_set.then_some(field)));
-        // Native applications evaluate the action themselves, so the API must not report a conditional `allow`.
+        // Connect-native applications evaluate the action themselves, so the API must not report `allow` for an
+        // intention that has further conditions.
         let action = match source.action {
             "allow" if foreign.is_some() => "deny",
             "allow" if condition.is_some() => "",
@@ -222,8 +224,8 @@ impl Intention {
         all
     }
 
-    /// Returns the operations that store the intention and replace `before`, which may have another source or
-    /// destination.
+    /// Returns the operations that store the intention. `before` is the previous version that it replaces, and may have
+    /// a different source or destination.
     ///
     /// # Errors
     /// Another intention has the same source and destination.
@@ -313,9 +315,9 @@ pub(super) fn applicable_entry_names(destination: &NamespacedName) -> [String; 3
     ]
 }
 
-/// Authorizes a whole connection, on behalf of a native application or a proxy of version 0.6. Neither can authorize
-/// individual HTTP requests, so an intention with HTTP conditions denies the connection. `otherwise` applies if no
-/// intention matches.
+/// Authorizes a whole connection, on behalf of a Connect-native application or a proxy of version 0.6. Neither can
+/// authorize individual HTTP requests, so an intention with HTTP conditions denies the connection. `otherwise` applies
+/// if no intention matches.
 #[must_use]
 pub fn authorize_whole_connection(
     state: &State,
@@ -352,7 +354,7 @@ pub fn authorize_whole_connection(
 /// Returns the entry's matching intention with the highest precedence. At equal precedence, a deny wins.
 fn best_match(entry: &Entry, source: &NamespacedName, peer: &str) -> Option<Intention> {
     let sources = IntentionsEntry::of(&entry.members).sources;
-    // The members of a sameness group are unknown, so any peer may be a member.
+    // A source that names a sameness group matches every peer, because the group's members are unknown.
     let of_peer = sources.iter().filter(|one| is_same_ignoring_case(one.peer, peer) || !one.sameness_group.is_empty());
     let candidates = of_peer.map(|one| Intention::of(entry, one));
     candidates.filter(|one| one.source.covers(source)).max_by_key(|one| (one.precedence(), one.action != "allow"))
@@ -458,7 +460,7 @@ mod tests {
             ("web", "db", "allow"),
             ("api", "log", "deny"),
         ];
-        // The write order must not matter.
+        // Rotate the list, to check that the result does not depend on the order in which the intentions are written.
         for turn in 0..all.len() {
             let mut all = all;
             all.rotate_left(turn);
@@ -553,7 +555,7 @@ mod tests {
     }
 
     #[test]
-    fn sources_of_an_entry_keep_their_ids() {
+    fn rewriting_an_intentions_entry_preserves_the_ids_of_its_sources() {
         let written = |action: &str| {
             let sources = json!([{"Name": "*", "Action": "deny"}, {"Name": "web", "Action": action}]);
             let mut entry = Entry::read(&json!({"Kind": KIND, "Name": "db", "Sources": sources})).expect("it is one");
@@ -598,7 +600,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_with_an_unenforceable_restriction_denies_connections() {
+    fn connections_are_denied_if_the_service_has_an_unenforceable_restriction() {
         let allow = json!({"Name": "web", "Action": "allow"});
         for entry in [
             json!({"Kind": KIND, "Name": "db", "jwt": [{"providers": [{"name": "idp"}]}], "Sources": allow}),

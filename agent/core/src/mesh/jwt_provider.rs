@@ -45,8 +45,8 @@ pub struct RemoteJwks {
 enum JwksSource {
     Inline(Arc<KeySet>),
     Remote(RemoteJwks),
-    /// A key source that proxies cannot read, so they reject every token. Holds the name of the field that configures
-    /// the source.
+    /// A key source that proxies cannot read. Proxies therefore reject every token. Holds the name of the field that
+    /// configures the source.
     Unsupported(&'static str),
 }
 
@@ -116,7 +116,7 @@ impl Provider {
         }
         let forwarding = fields.forwarding.as_ref();
         let payload_header =
-            forwarding.map(|to| read_header_name_field(to.header_name, "Forwarding.HeaderName")).transpose()?;
+            forwarding.map(|to| parse_header_name(to.header_name, "Forwarding.HeaderName")).transpose()?;
         let skew_s = fields.clock_skew_s.map_or(Some(DEFAULT_CLOCK_SKEW_S), |seconds| u64::try_from(seconds).ok());
         Ok(Provider {
             issuer: fields.issuer.to_owned(),
@@ -202,7 +202,7 @@ pub(super) fn claim_includes(claim: &Value, wanted: &str) -> bool {
     claim == wanted || items(Some(claim)).iter().any(|item| item == wanted)
 }
 
-fn read_header_name_field(name: &str, field: &str) -> Result<String, ValidationError> {
+fn parse_header_name(name: &str, field: &str) -> Result<String, ValidationError> {
     match !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte)) {
         true => Ok(name.to_ascii_lowercase()),
         false => Err(invalid!("{field} must be a valid HTTP header name")),
@@ -217,7 +217,7 @@ impl TokenLocation {
         };
         match (&fields.header, &fields.query, &fields.cookie) {
             (Some(header), None, None) => Ok(TokenLocation::Header {
-                name: read_header_name_field(header.name, "Locations.Header.Name")?,
+                name: parse_header_name(header.name, "Locations.Header.Name")?,
                 prefix: header.value_prefix.to_owned(),
                 is_forwarded: header.forward,
             }),
@@ -227,8 +227,8 @@ impl TokenLocation {
         }
     }
 
-    /// Returns the token at this location of a request. Repeated values are joined by commas, which makes the token
-    /// invalid.
+    /// Returns the request's token from this location. If the location occurs more than once in the request, the values
+    /// are joined by commas, which makes the token invalid.
     fn token(&self, request: &dyn RequestHead) -> Option<String> {
         let values: Vec<String> = match self {
             TokenLocation::Header { name, prefix, .. } => {
@@ -286,7 +286,8 @@ impl JwksSource {
             pem => Ok(pem.to_owned()),
         };
         let ca_pem = ca_pem.unwrap_or_default();
-        // Falling back to the system's CAs would trust more CAs than the entry specifies.
+        // The entry has certificate settings but no inline CAs. Do not fall back to the system's CAs, because that
+        // would trust more CAs than the entry specifies.
         if ca_pem.is_empty() && !super::shape::values_at_path(certificates.json, "*.*").is_empty() {
             return Ok(JwksSource::Unsupported("JSONWebKeySet.Remote.JWKSCluster.TLSCertificates without inline CAs"));
         }

@@ -9,18 +9,18 @@ use serde_json::Value;
 
 use super::block::{DurationText, NullableStrings, WithJson, blocks};
 
-/// The paths that take effect in the `UpstreamConfig` of `service-defaults`.
+/// The paths of the fields that have an effect in the `UpstreamConfig` of `service-defaults`.
 const EFFECTIVE_UPSTREAM_CONFIG_PATHS: &str = "Overrides.Name|Peer Defaults|Overrides.Protocol|ConnectTimeoutMs
     Defaults|Overrides.Limits.MaxConnections|MaxPendingRequests|MaxConcurrentRequests
     Defaults|Overrides.PassiveHealthCheck.Interval|MaxFailures|EnforcingConsecutive5xx
     Defaults|Overrides.PassiveHealthCheck.MaxEjectionPercent|BaseEjectionTime";
 
-/// The paths that take effect in the `Config` of `proxy-defaults`.
+/// The paths of the fields that have an effect in the `Config` of `proxy-defaults`.
 const EFFECTIVE_PROXY_CONFIG_PATHS: &str = "Protocol|MaxInboundConnections|HandshakeTimeoutMs
     LocalConnectTimeoutMs|LocalRequestTimeoutMs|LocalIdleTimeoutMs";
 
 blocks! {
-    /// A `service-defaults` entry. [`super::proxy_policy::ProxySettings`] reads the settings of proxies.
+    /// A `service-defaults` entry. Its proxy settings are read by [`super::proxy_policy::ProxySettings`].
     struct ServiceDefaults<'a> {
         "Protocol" as protocol: &'a str, Always, Applied;
         "Mode": &str, IfSet, Ignored;
@@ -39,7 +39,7 @@ blocks! {
         "EnvoyExtensions": &Value, IfSet, Ignored;
     }
 
-    /// The `proxy-defaults` entry. [`super::proxy_policy::ProxySettings`] reads the settings of proxies.
+    /// The `proxy-defaults` entry. Its proxy settings are read by [`super::proxy_policy::ProxySettings`].
     struct ProxyDefaults<'a> {
         "Config" as config: &'a Value, IfSet, Only(EFFECTIVE_PROXY_CONFIG_PATHS);
         "Mode": &str, IfSet, Ignored;
@@ -129,7 +129,8 @@ blocks! {
         "ResponseHeaders" as response_headers: &'a Value, IfSet, Applied;
     }
 
-    /// The content of a `RequestHeaders` or `ResponseHeaders` field, and a header filter of an `http-route` entry.
+    /// The content of a `RequestHeaders` or `ResponseHeaders` field. The header filters of an `http-route` entry have
+    /// the same format.
     struct HeaderModifiers<'a> {
         "Add" as add: BTreeMap<&'a str, &'a str>, IfSet, Applied;
         "Set" as set: BTreeMap<&'a str, &'a str>, IfSet, Applied;
@@ -319,7 +320,8 @@ blocks! {
 }
 
 impl<'a> QueryCondition<'a> {
-    /// Converts this query parameter condition to a header condition, which has a superset of its fields.
+    /// Converts this query parameter condition to a header condition. A header condition has all the same fields, and
+    /// more.
     pub fn as_header_condition(&self) -> HeaderCondition<'a> {
         let QueryCondition { name, present, exact, regex } = *self;
         HeaderCondition { name, present, exact, regex, ..HeaderCondition::default() }

@@ -20,7 +20,7 @@ const COMMON_NAME_CHARS_MAX: usize = 64;
 const CACHED_LEAVES_MAX: usize = 1024;
 
 /// The shortest time between two renewals of a leaf certificate.
-const LEAF_RENEWAL_MS_MIN: u64 = 60_000;
+const LEAF_RENEWAL_INTERVAL_MIN_MS: u64 = 60_000;
 
 /// The contents of a leaf certificate before it is signed.
 pub struct LeafTemplate<'a> {
@@ -49,7 +49,7 @@ impl MeshCaRecord {
         if root.until_ms <= now_ms {
             return Err(RootError::Expired(root.until_ms));
         }
-        let common_name = format!("{service}.svc.default.{}.consul", self.short_id());
+        let common_name = format!("{service}.svc.default.{}.consul", self.short_cluster_id());
         let name = SpiffeId {
             trust_domain: self.trust_domain.clone(),
             datacenter: datacenter.to_owned(),
@@ -112,7 +112,8 @@ impl LeafCache {
         self.0.get(service).filter(|leaf| leaf.roots_index == roots_index && leaf.fresh_ms.contains(&now_ms)).cloned()
     }
 
-    /// Caches a new certificate. The certificate's index increases even if the signing server's clock is behind.
+    /// Caches a new certificate. The new certificate gets a higher index than the service's previous certificate, even
+    /// if the signing server's clock is behind.
     pub fn insert(
         &mut self,
         service: &str,
@@ -125,7 +126,7 @@ impl LeafCache {
             self.0.clear();
         }
         let index = self.0.get(service).map_or(0, |previous| previous.index + 1).max(signed.signed_ms);
-        let fresh_ms = now_ms..leaf_renewal_ms(signed.signed_ms, signed.until_ms, now_ms);
+        let fresh_ms = now_ms..leaf_renewal_due_ms(signed.signed_ms, signed.until_ms, now_ms);
         let leaf = Arc::new(Leaf { signed, key, index, fresh_ms, roots_index });
         self.0.insert(service.to_owned(), Arc::clone(&leaf));
         leaf
@@ -141,9 +142,9 @@ impl LeafCache {
 /// validity period is ignored.
 ///
 /// `received_ms` and the result use the agent's clock, which may disagree with the signing server's.
-fn leaf_renewal_ms(signed_ms: UnixMs, until_ms: UnixMs, received_ms: UnixMs) -> UnixMs {
+fn leaf_renewal_due_ms(signed_ms: UnixMs, until_ms: UnixMs, received_ms: UnixMs) -> UnixMs {
     let halfway_ms = signed_ms.min(received_ms) + until_ms.saturating_sub(signed_ms) / 2;
-    halfway_ms.max(received_ms + LEAF_RENEWAL_MS_MIN)
+    halfway_ms.max(received_ms + LEAF_RENEWAL_INTERVAL_MIN_MS)
 }
 
 #[cfg(test)]
@@ -168,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn a_one_hour_leaf_is_cached_for_thirty_minutes_despite_its_backdating() {
+    fn a_leaf_is_cached_for_half_of_its_lifetime_excluding_the_backdated_period() {
         let mut cache = LeafCache::default();
         let leaf = cache_new_leaf(&mut cache, "web", NOW);
         assert_eq!((leaf.signed.from_ms, leaf.signed.until_ms), (NOW - HOUR, NOW + HOUR));
@@ -208,7 +209,7 @@ mod tests {
     #[test]
     fn a_new_leaf_is_not_due_for_renewal_despite_clock_skew() {
         let minute = 60_000;
-        let renewal = |received| leaf_renewal_ms(1000 * minute, 1060 * minute, received * minute) / minute;
+        let renewal = |received| leaf_renewal_due_ms(1000 * minute, 1060 * minute, received * minute) / minute;
         assert_eq!([1000, 0, 1045, 9000].map(renewal), [1030, 30, 1046, 9001]);
     }
 }

@@ -11,8 +11,8 @@
 //! proxies enforce, and [`unsupported`] finds the restrictions that proxies cannot enforce. [`report`] names the fields
 //! that have no effect.
 //!
-//! [`access`] authorizes HTTP requests after [`normalization`], and verifies JWTs with [`jwt_provider`]. [`gateway`]
-//! compiles the listeners of gateways.
+//! [`access`] authorizes HTTP requests after [`normalization`] has rewritten them, and verifies JWTs with
+//! [`jwt_provider`]. [`gateway`] compiles the listeners of gateways.
 
 pub mod access;
 pub mod authority;

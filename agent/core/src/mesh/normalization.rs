@@ -82,7 +82,7 @@ impl Normalization {
         underscores: HeaderAction::Reject,
     };
 
-    /// Reads the fields of the `mesh` entry. Null stands for an entry that does not exist.
+    /// Reads the normalization settings from the `mesh` entry. `mesh` is null if the entry does not exist.
     #[must_use]
     pub fn read(mesh: &Value) -> Normalization {
         Normalization::parse(&mesh["HTTP"]).unwrap_or(Normalization::STRICTEST)
@@ -168,7 +168,7 @@ impl Normalization {
             normal = remove_dot_segments(&normal);
         }
         if has_escaped_slash && self.escaped_slashes == EscapedSlashes::Redirect {
-            // A redirect location that starts with two slashes would name another host.
+            // Merge slashes, because a redirect location that starts with two slashes would name another host.
             return Err(PathError::Redirect(merge_slashes(&normal.replace('\\', "/"))));
         }
         Ok(Cow::Owned(if self.merges_slashes { merge_slashes(&normal) } else { normal }))
@@ -193,7 +193,7 @@ pub(super) fn decode_path(path: &str) -> Cow<'_, str> {
     let mut parts = path.split('%');
     let mut bytes = parts.next().unwrap_or_default().as_bytes().to_vec();
     for part in parts {
-        match escaped_byte(part).filter(|byte| !byte.is_ascii_control()) {
+        match decode_leading_hex_byte(part).filter(|byte| !byte.is_ascii_control()) {
             Some(byte) => bytes.extend([&[byte], &part.as_bytes()[2..]].concat()),
             None => bytes.extend([b"%", part.as_bytes()].concat()),
         }
@@ -201,21 +201,21 @@ pub(super) fn decode_path(path: &str) -> Cow<'_, str> {
     Cow::Owned(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// Escapes the non-printable and non-ASCII bytes of a path. The result matches the normalized path of a request from an
-/// ordinary client.
+/// Escapes the non-printable and non-ASCII bytes of a path. The result equals the path that the proxy sees, after
+/// normalization, when an ordinary client requests `path`.
 pub(super) fn escape_as_request_path(path: &str) -> String {
     let escape = |byte: u8| if byte.is_ascii_graphic() { char::from(byte).to_string() } else { format!("%{byte:02X}") };
     normalize_escapes(path).bytes().map(escape).collect()
 }
 
 /// Decodes the two hexadecimal digits at the start of `text`, which follows a percent sign.
-fn escaped_byte(text: &str) -> Option<u8> {
+fn decode_leading_hex_byte(text: &str) -> Option<u8> {
     let digits = text.get(..2).filter(|digits| digits.bytes().all(|byte| byte.is_ascii_hexdigit()))?;
     u8::from_str_radix(digits, 16).ok()
 }
 
-/// Whether any server could find a `.` or `..` segment in a path, as in `/a/..%2Fb` or `/a/..;/b`. Such a path can leave
-/// the prefix that a route has matched.
+/// Whether some server might interpret a path as containing a `.` or `..` segment, as in `/a/..%2Fb` or `/a/..;/b`.
+/// Such a path can resolve to a location outside the prefix that a route has matched.
 #[must_use]
 pub fn has_dot_segment(path: &str) -> bool {
     !needs_no_normalization(path) && decode_leniently(path).split('/').any(|segment| matches!(segment, "." | ".."))
@@ -239,7 +239,7 @@ fn normalize_escapes(path: &str) -> String {
     let mut parts = path.split('%');
     let mut normal = parts.next().unwrap_or_default().to_owned();
     for part in parts {
-        let Some(byte) = escaped_byte(part) else {
+        let Some(byte) = decode_leading_hex_byte(part) else {
             normal.extend(["%25", part]);
             continue;
         };

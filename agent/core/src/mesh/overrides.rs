@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hashes_match_consul() {
+    fn override_hashes_are_the_same_as_in_consul() {
         for (mesh_gateway, protocol, connect_timeout, expected) in [
             ("local", "grpc", "22s", "98809527"),
             ("", "grpc", "", "ef15b5b5"),

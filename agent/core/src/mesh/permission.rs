@@ -49,8 +49,9 @@ fn may_access(allows: &PermissionCheck<'_>, access: Access, kind: Kind, name: &s
         }
         _ => allows(access, Resource::Service(name)),
     };
-    // Entry IDs fold Unicode case, while service names fold only ASCII case. For example, a name written with the
-    // Kelvin sign (U+212A) addresses the entry named "k".
+    // Also authorize the name under which the entry is stored, if that name differs from `name`. Entry IDs ignore the
+    // case of all Unicode letters, while service names ignore only ASCII case. For example, a name written as the
+    // Kelvin sign (U+212A) refers to the entry named "k".
     let stored_as = name.to_lowercase();
     allows_name(name) && (stored_as == fold_case(name) || allows_name(&stored_as))
 }

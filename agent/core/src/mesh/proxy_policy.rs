@@ -1,6 +1,7 @@
 //! The settings that proxies take from config entries, including TLS parameters and limits.
 //!
-//! These fields are stored without normalization, so their readers accept every spelling that Consul accepts.
+//! These settings are stored without normalization, so the functions that read them accept every field name spelling
+//! that Consul accepts.
 
 use serde_json::Value;
 
@@ -17,7 +18,7 @@ blocks! {
         "Outgoing" as outgoing: TlsConfig<'a>, IfSet, Applied;
     }
 
-    /// The TLS versions and cipher suites as they are written.
+    /// The TLS versions and cipher suites as written in the config entry.
     struct TlsConfig<'a> {
         "TLSMinVersion" as min_version: &'a str, IfSet, Applied;
         "TLSMaxVersion" as max_version: &'a str, IfSet, Applied;
@@ -25,7 +26,7 @@ blocks! {
     }
 }
 
-/// The TLS 1.2 cipher suites that work with leaf certificates, whose keys are ECDSA.
+/// The TLS 1.2 cipher suites that work with the ECDSA keys of leaf certificates.
 const CIPHER_SUITES: [&str; 3] = [
     "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256",
     "TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384",
@@ -53,7 +54,7 @@ pub struct TlsPolicy {
 }
 
 impl TlsPolicy {
-    /// Reads the `TLS` field. Null allows everything that proxies support.
+    /// Reads the `TLS` field. If the field is null, the policy allows everything that proxies support.
     ///
     /// # Errors
     /// The field is malformed, or no connection could satisfy it.
@@ -68,12 +69,12 @@ impl TlsPolicy {
 }
 
 impl TlsParameters {
-    /// Reads the parameters for a leaf certificate of the mesh.
+    /// Reads the TLS parameters for connections that use a mesh leaf certificate.
     pub(super) fn read(fields: &TlsConfig<'_>) -> Result<TlsParameters, ValidationError> {
         TlsParameters::read_with_suites(fields, &CIPHER_SUITES)
     }
 
-    /// Reads the parameters for a certificate whose key may be ECDSA or RSA.
+    /// Reads the TLS parameters for connections that use a certificate with either an ECDSA or an RSA key.
     pub(super) fn read_for_any_key_type(fields: &TlsConfig<'_>) -> Result<TlsParameters, ValidationError> {
         let rsa = CIPHER_SUITES.map(|name| name.replace("ECDSA", "RSA"));
         let usable: Vec<&str> = CIPHER_SUITES.into_iter().chain(rsa.iter().map(String::as_str)).collect();
@@ -131,7 +132,7 @@ struct UpstreamOverride {
 }
 
 impl ProxySettings {
-    /// Reads the fields of an entry. Null stands for an entry that does not exist.
+    /// Reads the proxy settings from a config entry. `entry` is null if the entry does not exist.
     #[must_use]
     pub fn read(entry: &Value) -> ProxySettings {
         let upstream = |block: &Value| UpstreamOverride {
@@ -185,7 +186,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tls_settings_are_read_in_any_spelling_or_rejected() {
+    fn tls_settings_are_accepted_in_any_spelling_and_invalid_ones_are_rejected() {
         let policy = TlsPolicy::read(&json!([{"incoming": [{"tls_min_version": "TLSv1_3"}]}])).expect("valid settings");
         assert_eq!([policy.incoming.tls12, policy.incoming.tls13, policy.outgoing.tls12], [false, true, true]);
         for (field, value) in [

@@ -19,11 +19,11 @@ use super::shape::{Effect, Shape, is_same_field_name, values_at_path};
 use super::{gateway, rules, unlikely_values, unsupported};
 use crate::state::State;
 
-/// The field paths that take effect in the `Config` of a registered proxy or gateway.
+/// The paths of the fields that have an effect in the `Config` of a registered proxy or gateway.
 const EFFECTIVE_REGISTERED_PROXY_PATHS: &str = "BindAddress|BindPort|Protocol|MaxInboundConnections|HandshakeTimeoutMs
     LocalConnectTimeoutMs|LocalRequestTimeoutMs|LocalIdleTimeoutMs";
 
-/// The field paths that take effect in the `Config` of a registered proxy's upstream.
+/// The paths of the fields that have an effect in the `Config` of a registered proxy's upstream.
 const EFFECTIVE_REGISTERED_UPSTREAM_PATHS: &str =
     "Protocol|ConnectTimeoutMs Limits.MaxConnections|MaxPendingRequests|MaxConcurrentRequests
     PassiveHealthCheck.Interval|MaxFailures|EnforcingConsecutive5xx|MaxEjectionPercent|BaseEjectionTime";
@@ -43,8 +43,8 @@ const NO_MESH_GATEWAY_REASON: &str = "the servers relay connections to other dat
 const UNKNOWN_FIELD_REASON: &str = "it is misspelled, or lictor's proxy does not implement it";
 const ALWAYS_MTLS_REASON: &str = "proxies always require mTLS";
 
-/// The reasons why fields have no effect, by field name. The first name in this list that occurs in a field's path
-/// selects the reason.
+/// Pairs of a field name and the reason why that field has no effect. A warning takes its reason from the first pair
+/// whose name occurs in the path of the reported field.
 const INEFFECTIVE_FIELD_REASONS: [(&str, &str); 11] = [
     ("MeshGateway", NO_MESH_GATEWAY_REASON),
     ("Peering", NO_MESH_GATEWAY_REASON),
@@ -76,7 +76,7 @@ pub fn standalone_entry_warnings(entry: &Entry) -> Vec<String> {
     match entry.kind {
         Kind::ServiceIntentions => warnings.extend(invalid_source_warnings(entry)),
         Kind::JwtProvider => warnings.extend(unusable_provider_warning(entry)),
-        Kind::TerminatingGateway => warnings.extend(unused_tls_settings(entry)),
+        Kind::TerminatingGateway => warnings.extend(unused_sni_warnings(entry)),
         _ => {}
     }
     warnings.iter().map(|warning| collapse_whitespace(warning)).collect()
@@ -96,7 +96,8 @@ pub fn warnings_in_state(entry: &Entry, state: &State) -> Vec<String> {
     all
 }
 
-/// Returns warnings about the entries that deleting an entry would break, each paired with the affected entry.
+/// Returns warnings about what would break if the entry with this kind and name were deleted. Each warning is paired
+/// with the affected entry. For a `service-defaults` entry, the warnings are paired with the deleted entry itself.
 #[must_use]
 pub fn deletion_warnings(kind: Kind, name: &str, state: &State) -> Vec<(Entry, String)> {
     let dependent_kinds: &[Kind] = match kind {
@@ -146,7 +147,7 @@ pub fn registration_warnings(service: &Value) -> Vec<String> {
 
 fn reference_warnings(entry: &Entry, find: &EntryLookup<'_>) -> Vec<String> {
     let found = if entry.kind == Kind::ServiceIntentions {
-        missing_prerequisites(entry, find)
+        missing_prerequisite_warnings(entry, find)
     } else {
         gateway::gateway_entry_warnings(entry, find)
     };
@@ -157,8 +158,8 @@ fn collapse_whitespace(text: &str) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-/// Returns the paths inside a value that can be set without a warning, in the syntax of [`Effect::Only`]. Returns
-/// `None` if every field of the value can be set without a warning.
+/// Returns the paths of the fields in `shape` that can be set without a warning, in the syntax of [`Effect::Only`].
+/// Returns `None` if every field can be set without a warning.
 fn effective_paths(shape: &Shape) -> Option<Vec<String>> {
     let below = |name: &str, paths: Vec<String>| paths.iter().map(|path| format!("{name}.{path}")).collect::<Vec<_>>();
     let fields = match shape {
@@ -256,9 +257,9 @@ fn invalid_source_warnings(entry: &Entry) -> Vec<String> {
     denied.collect()
 }
 
-/// Returns warnings if an intentions entry has HTTP conditions, but the service does not use HTTP or a required JWT
-/// provider is missing.
-fn missing_prerequisites(entry: &Entry, find: &EntryLookup<'_>) -> Vec<String> {
+/// Checks the prerequisites of the HTTP conditions in an intentions entry. Returns a warning if the service does not
+/// use HTTP, or if a required JWT provider is missing.
+fn missing_prerequisite_warnings(entry: &Entry, find: &EntryLookup<'_>) -> Vec<String> {
     let (name, mut warnings) = (&entry.name, Vec::new());
     let uses =
         [("JWT", unsupported::requires_jwt(entry)), ("Permissions", !entry.select("Sources.Permissions").is_empty())];
@@ -290,7 +291,7 @@ fn unusable_provider_warning(entry: &Entry) -> Option<String> {
     Some(format!("proxies accept no JWT of this provider, because {why}"))
 }
 
-fn unused_tls_settings(entry: &Entry) -> impl Iterator<Item = String> {
+fn unused_sni_warnings(entry: &Entry) -> impl Iterator<Item = String> {
     let services = TerminatingGateway::of(&entry.members).services.into_iter();
     let plaintext = services.filter(|one| !one.sni.is_empty() && one.ca_file.is_empty());
     let names = plaintext.map(|one| Value::from(Some(one.name).filter(|name| !name.is_empty())));
@@ -307,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn warnings_name_exactly_the_fields_that_have_no_effect() {
+    fn warnings_list_every_field_that_has_no_effect_and_no_other_field() {
         let limits = json!({"defaults": [{"limits": {"max_connections": 5, "max_conections": 5}}]});
         for (kind, fields, expected) in [
             ("service-defaults", json!({"Protocol": "http", "Mode": "direct", "Meta": {"a": "b"}}), ""),

@@ -12,13 +12,13 @@ use super::authority::{MeshCaRecord, Root};
 use super::ca_config::{ROOT_TTL_MS, root_ttl_ms};
 use crate::state::tables::UnixMs;
 
-/// The name of the CA setting that holds a supplied private key. The key is never shown again.
+/// The name of the CA setting that holds a private key supplied by the operator. Once supplied, the key is never shown.
 pub const PRIVATE_KEY_SETTING: &str = "PrivateKey";
 
 /// The remedy for an expiring root.
 pub const REPLACE_ROOT_HINT: &str = "supply a new RootCert and PrivateKey with `lictor connect ca set-config`";
 
-/// How far a generated root is backdated. Hosts without a clock battery can be years behind.
+/// How far a generated root is backdated. The clock of a host without a clock battery can be years behind.
 const BACKDATE_MS: UnixMs = 2 * 365 * 24 * 3600 * 1000;
 
 /// Why a root cannot be used.
@@ -100,21 +100,21 @@ impl MeshCaRecord {
         let ttl_ms = root_ttl_ms(config).unwrap_or(ROOT_TTL_MS);
         RootTemplate {
             serial,
-            common_name: self.generated_name(serial),
+            common_name: self.generated_root_common_name(serial),
             valid_ms: now_ms.saturating_sub(BACKDATE_MS)..now_ms.saturating_add(ttl_ms),
             cross_signer: self.active_root().filter(|root| !root.private_key.is_empty() && now_ms < root.until_ms),
         }
     }
 
-    /// Returns the source of the next root if an automatic renewal is due. `common_name` reads the subject of a PEM
-    /// certificate.
+    /// Returns the source of the next root if an automatic renewal is due. The callback `common_name` returns the
+    /// subject's common name from a PEM certificate.
     pub fn root_source_if_renewal_due(
         &self,
         now_ms: UnixMs,
         common_name: impl FnOnce(&str) -> Option<String>,
     ) -> Option<RootSource<'_>> {
         let root = self.active_root().filter(|_| self.root_needs_renewal(now_ms))?;
-        let is_generated = common_name(&root.certificate)? == self.generated_name(root.serial);
+        let is_generated = common_name(&root.certificate)? == self.generated_root_common_name(root.serial);
         is_generated.then_some(RootSource::Key(&root.private_key))
     }
 
@@ -137,8 +137,8 @@ impl MeshCaRecord {
     }
 
     /// Returns the common name of a generated root. The name also distinguishes a generated root from a supplied root.
-    fn generated_name(&self, serial: u64) -> String {
-        format!("lictor mesh {serial} {}", self.short_id())
+    fn generated_root_common_name(&self, serial: u64) -> String {
+        format!("lictor mesh {serial} {}", self.short_cluster_id())
     }
 }
 
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_generated_root_is_renewed_and_it_keeps_its_key() {
+    fn only_a_generated_root_is_renewed_and_it_keeps_the_same_key() {
         for (name, now_ms, expected) in [
             ("lictor mesh 1 ab", 0, None),
             ("lictor mesh 1 ab", ROOT_TTL_MS - 1, Some(RootSource::Key("key"))),
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn configuring_the_active_root_again_does_not_rotate() {
+    fn configuring_the_active_root_again_causes_no_ca_rotation() {
         for (certificate, key, is_supplied, roots) in
             [("old\n", "key", true, 1), ("new", "key", true, 2), ("new", "key", false, 1), ("new", "other", false, 2)]
         {

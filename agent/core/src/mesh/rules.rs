@@ -24,7 +24,7 @@ const TOTAL_WEIGHT: f64 = 100.0;
 /// Validates an entry and normalizes it for storage.
 ///
 /// # Errors
-/// Names the invalid field.
+/// The entry is invalid. The error names the invalid field.
 pub fn check(entry: &mut Entry) -> Result<(), ValidationError> {
     if entry.name.is_empty() {
         return Err(invalid!("Name is required"));
@@ -138,7 +138,7 @@ fn check_splitter(entry: &Entry) -> Result<(), ValidationError> {
         }
         sum += weight;
     }
-    // Rounding ignores differences below 0.01.
+    // Round the difference to a multiple of 0.01, so that a tiny deviation from the total is accepted.
     match ((sum - TOTAL_WEIGHT) * 100.0).round() == 0.0 {
         true => Ok(()),
         false => Err(invalid!("the sum of all split weights must be 100, not {sum:.6}")),

@@ -1,5 +1,6 @@
-//! Decodes a value by a schema, as leniently as Consul: field names in any case and with underscores, numbers as
-//! strings, and a single object in place of a list, as HCL blocks produce.
+//! Decodes a value according to a schema, as leniently as Consul does. Field names may use any case and may contain
+//! underscores. Numbers may be written as strings. A single object is accepted in place of a list, because HCL blocks
+//! produce that form.
 //!
 //! The result uses Consul's field names and omits empty fields.
 
@@ -122,7 +123,8 @@ pub(super) fn values_at_path_in_object<'a>(fields: &'a Map<String, Value>, path:
     matching.flat_map(|(_, value)| values_at_path(value, rest)).collect()
 }
 
-/// Returns the fields of the object at `path`, which has a key for each object and map on the way.
+/// Returns the fields of the object at `path`. The path has one key for each enclosing object or map, and no key for a
+/// list.
 pub(super) fn fields_at(shape: &Shape, path: &[&str]) -> Option<&'static [FieldShape]> {
     match (shape, path) {
         (Shape::Object(fields), []) => Some(fields),
@@ -226,7 +228,7 @@ impl Reader {
                 let each = object.iter();
                 each.map(|(key, one)| (key.clone(), self.decode_value(one, item, &format!("{path}[{key}]")))).collect()
             }
-            // Repeated HCL blocks, each with its own label.
+            // The array holds repeated HCL blocks, each with its own label. Merge the blocks into one map.
             Value::Array(blocks) => {
                 let mut all = Map::new();
                 for block in blocks {
@@ -305,8 +307,8 @@ fn decode_number(value: &Value) -> Result<Value, String> {
         }
         other => return Err(type_mismatch_message(other, "float32")),
     };
-    // Consul and its snapshots store weights such as 33.33 as `float32`, so recover the short decimal form of such a
-    // value.
+    // Consul and its snapshots store weights as `float32`, so 33.33 arrives as 33.33000183... If the number is an exact
+    // `float32` value, convert it back to its short decimal form.
     let half = number as f32;
     let number = if f64::from(half) == number { half.to_string().parse().unwrap_or(number) } else { number };
     Ok(compact_number(number))

@@ -82,7 +82,7 @@ fn strings_at_path<'a>(fields: &'a Value, path: &str) -> impl Iterator<Item = &'
     values_at_path(fields, path).into_iter().filter_map(Value::as_str)
 }
 
-fn unknown_names(fields: &Value, path: &str, known: &[&str]) -> Vec<String> {
+fn unknown_name_warnings(fields: &Value, path: &str, known: &[&str]) -> Vec<String> {
     let unknown = strings_at_path(fields, path).filter(|name| !known.contains(name));
     unknown.map(|name| format!("{path} {name:?} has no effect: use one of {}", known.join(", "))).collect()
 }
@@ -94,7 +94,7 @@ fn unknown_value_warnings(fields: &Value) -> Vec<String> {
             warnings.push(format!("{path} {name:?} is unknown and is treated as tcp: use tcp, http, http2 or grpc"));
         }
     }
-    warnings.extend(VALID_VALUES_BY_FIELD.iter().flat_map(|(path, known)| unknown_names(fields, path, known)));
+    warnings.extend(VALID_VALUES_BY_FIELD.iter().flat_map(|(path, known)| unknown_name_warnings(fields, path, known)));
     warnings
 }
 
@@ -135,7 +135,7 @@ fn numeric_field_warnings(fields: &Value) -> Vec<String> {
 fn retry_warnings(fields: &Value) -> Vec<String> {
     let (known, mut warnings) = (Vec::from_iter(RetryPolicy::known_conditions()), Vec::new());
     for path in RETRY_BLOCK_PATHS {
-        warnings.extend(unknown_names(fields, &format!("{path}.RetryOn"), &known));
+        warnings.extend(unknown_name_warnings(fields, &format!("{path}.RetryOn"), &known));
         for block in values_at_path(fields, path) {
             let is_set = |name: &str| !values_at_path(block, name).is_empty();
             let conditions = ["RetryOn", "RetryOnStatusCodes", "RetryOnConnectFailure", "RetryOnConnectionFailure"];
@@ -215,13 +215,13 @@ pub(super) fn conflict_warnings(entry: &Entry, state: &State) -> Vec<String> {
     let find = |kind: Kind, name: &str| Entry::find(state, kind, name);
     let has_subsets = |resolver: &Entry| !resolver.select("Subsets.*").is_empty();
     match entry.kind {
-        Kind::ServiceDefaults if is_tcp(&protocol(&find, &entry.name)) => http_dependent_warnings(&entry.name, state),
+        Kind::ServiceDefaults if is_tcp(&protocol(&find, &entry.name)) => http_requirement_warnings(&entry.name, state),
         Kind::ServiceResolver
             if has_subsets(entry) && !state.gateways_of(Kind::TerminatingGateway, &entry.name).is_empty() =>
         {
             vec![unused_subsets_warning(&entry.name)]
         }
-        Kind::TcpRoute => gateway::shadowed_listeners(entry, state),
+        Kind::TcpRoute => gateway::shadowed_listener_warnings(entry, state),
         Kind::TerminatingGateway => {
             let linked = entry.select("Services.Name").into_iter().filter_map(Value::as_str);
             let resolvers = linked.filter_map(|name| find(Kind::ServiceResolver, name));
@@ -235,7 +235,7 @@ pub(super) fn conflict_warnings(entry: &Entry, state: &State) -> Vec<String> {
 /// as they are after the deletion.
 pub(super) fn defaults_deletion_warnings(service: &str, state: &State, after: &EntryLookup<'_>) -> Vec<String> {
     let was_tcp = is_tcp(&protocol(&|kind, name| Entry::find(state, kind, name), service));
-    if !was_tcp && is_tcp(&protocol(after, service)) { http_dependent_warnings(service, state) } else { Vec::new() }
+    if !was_tcp && is_tcp(&protocol(after, service)) { http_requirement_warnings(service, state) } else { Vec::new() }
 }
 
 fn is_tcp(protocol: &str) -> bool {
@@ -247,7 +247,7 @@ fn unused_subsets_warning(service: &str) -> String {
 }
 
 /// Returns warnings about the entries that expect a service to speak HTTP, although its protocol is TCP.
-fn http_dependent_warnings(service: &str, state: &State) -> Vec<String> {
+fn http_requirement_warnings(service: &str, state: &State) -> Vec<String> {
     let checks_requests =
         |entry: Entry| unsupported::requires_jwt(&entry) || !entry.select("Sources.Permissions").is_empty();
     let mut effects = Vec::new();
@@ -259,7 +259,7 @@ fn http_dependent_warnings(service: &str, state: &State) -> Vec<String> {
         names.any(|name| name.eq_ignore_ascii_case(service))
     };
     for (kind, field) in [(Kind::IngressGateway, "Listeners"), (Kind::HttpRoute, "Rules")] {
-        for other in state.entries_of(kind) {
+        for other in state.config_entries_as_json(kind) {
             if values_at_path(&other, field)
                 .into_iter()
                 .any(|one| !is_tcp(string_field_of(one, "Protocol")) && lists_service(one))

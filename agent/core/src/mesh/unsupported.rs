@@ -41,7 +41,7 @@ const CONNECTION_LIMIT_PATHS: [&str; 3] =
 /// Rejects an entry with a restriction that would not be enforced.
 ///
 /// # Errors
-/// Names the field and the remedy.
+/// The entry has such a restriction. The error names the field and the remedy.
 pub fn check(entry: &Entry) -> Result<(), ValidationError> {
     let reject = |path: &str, harmless: &[&str], remedy: &'static str| {
         let is_harmless = |value: &Value| value.as_str().is_some_and(|value| harmless.contains(&value));
@@ -77,7 +77,7 @@ pub fn check(entry: &Entry) -> Result<(), ValidationError> {
 /// Rejects Envoy extensions that are marked as required or can reject requests.
 ///
 /// # Errors
-/// Names the extension and the remedy.
+/// The list contains such an extension. The error names the extension and the remedy.
 pub fn check_extensions(extensions: &Value) -> Result<(), ValidationError> {
     for extension in values_at_path(extensions, "") {
         let name = values_at_path(extension, "Name").into_iter().find_map(Value::as_str).unwrap_or_default();
@@ -91,8 +91,8 @@ pub fn check_extensions(extensions: &Value) -> Result<(), ValidationError> {
     Ok(())
 }
 
-/// Returns the name of an unsupported field, such as `Partition`, that prevents lictor from identifying an intention's
-/// source.
+/// Returns the name of an unsupported field that is set in an intention's source, such as `Partition`. If such a field
+/// is set, lictor cannot identify the source.
 pub(super) fn unsupported_source_field(source: &IntentionSource<'_>) -> Option<&'static str> {
     let fields = [
         ("Partition", !matches!(source.partition, "" | "default")),
@@ -106,8 +106,8 @@ pub(super) fn requires_jwt(entry: &Entry) -> bool {
     entry.select("JWT").into_iter().any(|jwt| !jwt.is_object() || !values_at_path(jwt, "*").is_empty())
 }
 
-/// Returns a reason to deny all connections to a service if an Envoy extension is configured to authorize them. Only an
-/// earlier version can have stored such an entry.
+/// Returns the reason for denying all connections to a service, if a config entry delegates the authorization of those
+/// connections to an Envoy extension. Such an entry exists only if an earlier version of lictor stored it.
 pub(super) fn ext_authz_denial_reason(find: &EntryLookup<'_>, service: &str) -> Option<String> {
     let delegates =
         |entry: &Entry| entry.select("EnvoyExtensions.Name").iter().any(|name| *name == EXT_AUTHZ_EXTENSION);

@@ -1,9 +1,9 @@
-//! Decides which actions a service or check definition is permitted to make the agent perform.
+//! Decides which actions the agent may perform on behalf of a service or check definition.
 //!
-//! The agent runs checks and proxies with its own credentials, plugin grants and network position. Each definition
+//! The agent runs checks and proxies with its own credentials, plugin grants and network access. Each definition
 //! therefore records its [`Origin`], and [`Policy::authorize`] decides whether that origin may cause an [`Effect`].
-//! `local::permits` derives the effects of a definition at registration, and again before each run, because a reload
-//! can withdraw a permission.
+//! `local::permits` derives the effects of a definition at registration. It derives them again before each run, because
+//! a configuration reload can withdraw a permission.
 
 mod ports;
 mod users;
@@ -20,7 +20,8 @@ use crate::secret::reference::REFERENCES_MAX;
 pub use ports::{InvalidPortRange, PortRanges};
 pub use users::{UsableBy, UsableByError};
 
-/// The request header that tells an agent's API that an HTTP check sent the request. See [`ApiAccess`] for its values.
+/// The request header that identifies a request to an agent's API as coming from an HTTP check. See [`ApiAccess`] for
+/// the header's values.
 pub const ORIGIN_HEADER: &str = "X-Lictor-Origin";
 
 /// The author of a definition.
@@ -64,7 +65,7 @@ pub struct Author<'a> {
 pub enum Effect<'a> {
     /// Runs a program on the host or in a container.
     RunCommand,
-    /// Runs a plugin with its grants and the author's config.
+    /// Runs a plugin with the plugin's grants and with the config that the definition's author supplies.
     UsePlugin(&'a str),
     /// Sends the value of a `secret` block.
     ReadSecret(&'a str),
@@ -85,8 +86,8 @@ pub enum Effect<'a> {
     UseDefaultToken,
     /// Connects to a port of this agent's API with a protocol that cannot carry [`ORIGIN_HEADER`].
     ConnectToApi(u16),
-    /// Connects to the local port behind another service's proxy, or to one of that proxy's upstreams. Both bypass
-    /// intentions.
+    /// Connects directly to the local port of another service that is behind a proxy, or to one of that proxy's
+    /// upstream listeners. Both kinds of connection bypass intentions.
     BypassProxy(u16),
     /// Publishes a local port other than the service's own port, without mTLS.
     ExposePort(u16),
@@ -104,11 +105,11 @@ pub struct ScriptPolicy {
 /// The settings that decide which origins may use a declared plugin.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PluginAccess {
-    /// Whether the plugin has grants. With grants, a check's config can direct the plugin at resources outside the
-    /// sandbox.
+    /// Whether the plugin has been granted access to resources outside its sandbox. If so, a check's config can make
+    /// the plugin access those resources.
     pub has_grants: bool,
-    /// The API callers that may use the plugin. The default is the administrators, or every caller if the plugin has no
-    /// grants.
+    /// The API callers that may use the plugin. If unset, only administrators may use a plugin that has grants, and
+    /// every caller may use a plugin that has none.
     pub usable_by: Option<UsableBy>,
     /// Whether the `fleet` block lets the hub use the plugin's grants.
     pub is_usable_by_hub: bool,
@@ -213,7 +214,7 @@ pub enum Denial {
     /// A check has too many references to secrets.
     #[error("a check can have at most {REFERENCES_MAX} references to secrets")]
     TooManyReferences,
-    /// The effect is denied, but the definition is accepted and runs without it.
+    /// The effect is denied, but the definition is still accepted and runs without that effect.
     #[error("Permission denied")]
     Withheld,
 }
@@ -232,7 +233,8 @@ impl Policy {
             Effect::RunCommand => match origin {
                 File => self.scripts.from_config || self.scripts.from_api,
                 Administrator | Token | Container => self.scripts.from_api,
-                // A hub cannot supply its own command. It can only refer to a command from the node's `fleet` block.
+                // Allow the hub, because it cannot supply its own command. The hub can only refer to a command from the
+                // node's `fleet` block.
                 Hub => true,
                 Discoverer => false,
             },
@@ -247,7 +249,8 @@ impl Policy {
             }
             Effect::ReadTlsFile { plugin, path } => {
                 let is_granted = |plugin: &PluginAccess| plugin.tls_files.iter().any(|file| file == Path::new(path));
-                // A discovered device chooses only the address of a check, never its files.
+                // `Discoverer` is allowed, because a discovered device chooses only the address of a check, never the
+                // check's TLS files.
                 matches!(origin, File | Discoverer) || self.plugins.get(plugin).is_some_and(is_granted)
             }
             Effect::PresentCertificate => origin != Hub,
@@ -310,7 +313,8 @@ impl Policy {
     }
 }
 
-/// The access that an agent's API grants to a request from an HTTP check, ordered from most to least.
+/// The access that an agent's API grants to a request from an HTTP check. The variants are ordered from the most access
+/// to the least.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ApiAccess {
     /// Unrestricted: the request is treated like any other API request.
@@ -339,7 +343,8 @@ impl ApiAccess {
     }
 }
 
-/// The restrictions on one run of a check. The default suits a check from a configuration file that uses no secrets.
+/// The restrictions on one run of a check. The default value is for a check that comes from a configuration file and
+/// uses no secrets.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Permit {
     /// Whether the check must not present the agent's certificate.

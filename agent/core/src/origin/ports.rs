@@ -17,7 +17,7 @@ impl PortRanges {
     /// Reads entries such as `9102` and `9000-9100`.
     ///
     /// # Errors
-    /// Names the first invalid entry.
+    /// An entry is invalid. The error names the first invalid entry.
     pub fn parse(entries: &[String]) -> Result<PortRanges, InvalidPortRange> {
         let range = |entry: &String| {
             let (first, last) = entry.split_once('-').unwrap_or((entry, entry));

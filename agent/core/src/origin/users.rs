@@ -7,8 +7,8 @@ use super::{Author, Origin};
 /// The `usable_by` entry for every API caller.
 const USABLE_BY_API: &str = "api";
 
-/// The prefix of the `usable_by` entry `service:NAME`. That entry covers API callers when they register checks for the
-/// service NAME.
+/// The prefix of the `usable_by` entry `service:NAME`. Such an entry applies to API callers that register checks for
+/// the service NAME.
 const SERVICE_ENTRY_PREFIX: &str = "service:";
 
 const USABLE_BY_HUB: &str = "hub";
@@ -27,7 +27,7 @@ pub enum UsableByError {
     /// The setting of a plugin lists the hub.
     #[error("usable_by cannot list the hub for a plugin: use fleet.usable_plugins")]
     HubForPlugin,
-    /// An entry is neither a service nor one of the allowed words.
+    /// An entry is neither a valid `service:NAME` nor one of the keywords in `words`.
     #[error("usable_by: {entry:?} must be service:NAME with an exact name, or {}", .words.join(", "))]
     InvalidEntry { entry: String, words: &'static [&'static str] },
 }
@@ -36,7 +36,7 @@ impl UsableBy {
     /// Parses the `usable_by` setting of a `plugin` block.
     ///
     /// # Errors
-    /// Names the first invalid entry.
+    /// An entry is invalid. The error names the first invalid entry.
     pub fn of_plugin(entries: Vec<String>) -> Result<UsableBy, UsableByError> {
         UsableBy::parse(entries, &[USABLE_BY_API])
     }
@@ -44,7 +44,7 @@ impl UsableBy {
     /// Parses the `usable_by` setting of a `secret` block.
     ///
     /// # Errors
-    /// Names the first invalid entry.
+    /// An entry is invalid. The error names the first invalid entry.
     pub fn of_secret(entries: Vec<String>) -> Result<UsableBy, UsableByError> {
         UsableBy::parse(entries, &[USABLE_BY_API, USABLE_BY_HUB, USABLE_BY_DISCOVER])
     }

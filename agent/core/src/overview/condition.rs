@@ -34,7 +34,8 @@ const CONDITION_NAMES: [(Condition, &str); 6] = [
 ];
 
 impl Condition {
-    /// Returns a check's condition for a status. `status` is `None` for a time when the check did not exist.
+    /// Returns the condition of `check` at a time when it had `status`. `status` is `None` if the check did not exist
+    /// at that time.
     pub(super) fn of_check(check: &Check, status: Option<Status>) -> Condition {
         let is_maintenance = check.id == NODE_MAINTENANCE_ID || check.id.starts_with(SERVICE_MAINTENANCE_PREFIX);
         match status {
@@ -64,7 +65,8 @@ impl Condition {
     }
 }
 
-/// The number of items in each condition. Worse health compares as greater.
+/// The number of items in each condition. When two `Counts` are compared, the one that represents worse health is
+/// greater.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Counts([u32; CONDITION_NAMES.len()]);
 
@@ -114,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn counts_serialize_with_condition_names() {
+    fn instance_counts_are_serialized_as_a_map_keyed_by_condition() {
         let counts = Counts::of(&[Passing, Failing, Passing]);
         assert_eq!(serde_json::to_string(&counts).unwrap(), r#"{"failing":1,"passing":2}"#);
         assert_eq!(serde_json::to_string(&Unchecked).unwrap(), r#""unchecked""#);

@@ -91,8 +91,8 @@ pub fn index(state: &State) -> Index {
     indexes.checks.max(indexes.service_names).max(indexes.nodes).max(1)
 }
 
-/// Combines an instance's checks and its node's checks into one timeline. The condition is unknown until the instance
-/// has at least one check of its own.
+/// Combines the timelines of an instance's checks and of its node's checks into one timeline. If the instance has
+/// checks of its own, its condition is `Unknown` whenever none of its own checks has a recorded status.
 fn instance_timeline(
     of_node: &[Timeline<Condition>],
     own: Vec<Timeline<Condition>>,

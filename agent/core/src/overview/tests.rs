@@ -30,7 +30,7 @@ fn select_row_fields(list: &Value, members: &[&str]) -> Value {
 }
 
 #[test]
-fn failures_of_all_services_on_an_unreachable_node_are_grouped_under_one_cause() {
+fn failures_on_an_unreachable_node_are_grouped_under_one_cause() {
     let mut trial = StateHarness::new();
     register_node(&mut trial, "till-1", &[("printer", Passing, ""), ("till", Passing, "")]);
     register_node(&mut trial, "till-2", &[("till", Passing, "")]);
@@ -48,7 +48,7 @@ fn failures_of_all_services_on_an_unreachable_node_are_grouped_under_one_cause()
 }
 
 #[test]
-fn the_same_failure_on_many_nodes_is_one_cause() {
+fn similar_failures_on_many_nodes_are_grouped_under_one_cause() {
     let mut trial = StateHarness::new();
     for number in 1..=7 {
         let output = format!("dial tcp 10.0.0.{number}:9100: connection refused");
@@ -91,7 +91,7 @@ fn unreadable_nodes_and_services_are_filtered_out() {
 }
 
 #[test]
-fn service_details_count_the_discoverable_instances() {
+fn the_service_detail_view_includes_the_number_of_discoverable_instances() {
     let mut trial = StateHarness::new();
     register_node(&mut trial, "n1", &[("web", Passing, "")]);
     register_node(&mut trial, "n2", &[("web", Passing, "")]);

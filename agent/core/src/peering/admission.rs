@@ -3,7 +3,7 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
-use super::{Disconnect, Peer, PeerHandshake, PeerInfo, StoredPeering, put_peering_op};
+use super::{DisconnectReason, Peer, PeerHandshake, PeerInfo, StoredPeering, put_peering_op};
 use crate::digest::Digest;
 use crate::state::State;
 use crate::state::document::Content;
@@ -13,7 +13,7 @@ use crate::state::tables::DocumentOp;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AdmissionError {
     /// No peering has the presented ID.
-    #[error("{}", Disconnect::Deleted.to_wire())]
+    #[error("{}", DisconnectReason::Deleted.to_wire())]
     Deleted,
     /// The secret does not match the current token.
     #[error("the peering token was used already or replaced by a newer one: generate a new token")]
@@ -33,7 +33,8 @@ pub struct Admission {
 }
 
 impl StoredPeering {
-    /// Returns the write that stores `now` as the peering's content; `None` if that content is already stored.
+    /// Returns the write that sets the peering's content to the argument `now`; `None` if that content is already
+    /// stored.
     fn update_op(&self, now: Peer) -> Option<DocumentOp> {
         let is_news = now != self.content.known;
         let content = Content { known: now, others: self.content.others.clone() };
@@ -42,8 +43,9 @@ impl StoredPeering {
 }
 
 impl State {
-    /// Accepts a cluster that presents an unused token, or that has already redeemed a token. The caller must have
-    /// authenticated the cluster's server against the CA in the handshake `who`.
+    /// Accepts a cluster that presents an unused token, or that has already redeemed a token. `who` is the cluster's
+    /// handshake message, which contains a CA certificate. The caller must have authenticated the cluster's server
+    /// against that CA.
     ///
     /// # Errors
     /// The peering does not exist, the token is invalid, or the trust domain is in use.
@@ -96,7 +98,7 @@ impl State {
     ///
     /// # Errors
     /// Another cluster already uses the trust domain. See [`State::validate_peer_info`].
-    pub fn update_peer_info(&self, name: &str, about: PeerInfo) -> Result<Option<DocumentOp>, AdmissionError> {
+    pub fn update_peer_info_op(&self, name: &str, about: PeerInfo) -> Result<Option<DocumentOp>, AdmissionError> {
         let Some(peer) = self.peer(name) else { return Ok(None) };
         let Peer { datacenter, trust_domain, .. } = self.validate_peer_info(name, about)?;
         Ok(peer.update_op(Peer { datacenter, trust_domain, ..peer.content.known.clone() }))
@@ -143,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peering_token_admits_only_the_first_cluster_that_uses_it() {
+    fn a_peering_token_can_be_redeemed_by_only_one_cluster() {
         let mut state = state_with_unused_token();
         let refused = |state: &State, who| state.admit_peer(&who).expect_err("a rejection").to_string();
         assert!(refused(&state, handshake_with("guess", b"a")).contains("generate a new token"));
@@ -159,11 +161,11 @@ mod tests {
         let again = Admission { name: "east".to_owned(), change: None };
         assert_eq!(state.admit_peer(&handshake_with("", b"a")), Ok(again), "nothing is new");
         write(&mut state, super::super::delete_peering_op("east"));
-        assert_eq!(refused(&state, handshake_with("", b"a")), Disconnect::Deleted.to_wire());
+        assert_eq!(refused(&state, handshake_with("", b"a")), DisconnectReason::Deleted.to_wire());
     }
 
     #[test]
-    fn the_current_peer_stays_admitted_until_a_newer_token_is_used() {
+    fn a_peer_is_replaced_only_when_another_cluster_redeems_a_newer_token() {
         let mut state = state_with_unused_token();
         let first = state.admit_peer(&handshake_with("secret", b"a")).expect("it has the secret");
         write(&mut state, first.change.expect("it is new"));
@@ -187,13 +189,13 @@ mod tests {
                 .to_string()
                 .contains("east.consul")
         );
-        assert!(state.update_peer_info("east", peer_info("east.consul")).is_err());
+        assert!(state.update_peer_info_op("east", peer_info("east.consul")).is_err());
         assert_eq!(
-            state.update_peer_info("west", peer_info("east.consul")).map(|change| change.is_some()),
+            state.update_peer_info_op("west", peer_info("east.consul")).map(|change| change.is_some()),
             Ok(true),
             "its datacenter is news"
         );
-        assert_eq!(state.update_peer_info("unknown", peer_info("")), Ok(None));
+        assert_eq!(state.update_peer_info_op("unknown", peer_info("")), Ok(None));
         for name in ["east", "west"] {
             assert!(state.validate_peer_info(name, peer_info("")).is_ok(), "{name} has no mesh");
         }

@@ -1,14 +1,14 @@
 //! Why a connection between peers ended.
 //!
-//! The reason is sent as a string. Two of those strings have a fixed meaning in the protocol, and only this module
+//! The reason is sent as a string. Two specific strings have a fixed meaning in the protocol, and only this module
 //! decodes them.
 
 const DELETED_REASON: &str = "the peering was deleted there";
-const INTRODUCED_REASON: &str = "the peers know each other";
+const TOKEN_REDEEMED_REASON: &str = "the peers know each other";
 
 /// Why a connection to a peer was closed or could not be opened.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Disconnect {
+pub enum DisconnectReason {
     /// The peering no longer exists in the other cluster.
     #[error("the peering was deleted in the other cluster")]
     Deleted,
@@ -21,19 +21,20 @@ pub enum Disconnect {
     Other(String),
 }
 
-impl Disconnect {
-    /// Decodes a close reason or a handshake rejection, to which the transport may have added context.
-    pub fn from_wire(text: String) -> Disconnect {
-        let known = [Disconnect::Deleted, Disconnect::Introduced];
-        known.into_iter().find(|reason| text.contains(reason.to_wire())).unwrap_or(Disconnect::Other(text))
+impl DisconnectReason {
+    /// Decodes the reason why a connection was closed or a handshake was rejected. The transport may have added other
+    /// text around the reason.
+    pub fn from_wire(text: String) -> DisconnectReason {
+        let known = [DisconnectReason::Deleted, DisconnectReason::Introduced];
+        known.into_iter().find(|reason| text.contains(reason.to_wire())).unwrap_or(DisconnectReason::Other(text))
     }
 
     /// The text that is sent to the peer.
     pub fn to_wire(&self) -> &str {
         match self {
-            Disconnect::Deleted => DELETED_REASON,
-            Disconnect::Introduced => INTRODUCED_REASON,
-            Disconnect::Other(text) => text,
+            DisconnectReason::Deleted => DELETED_REASON,
+            DisconnectReason::Introduced => TOKEN_REDEEMED_REASON,
+            DisconnectReason::Other(text) => text,
         }
     }
 }
@@ -45,11 +46,11 @@ mod tests {
     #[test]
     fn disconnect_reasons_from_earlier_releases_are_recognized() {
         for (text, expected) in [
-            ("closed by peer: the peering was deleted there (code 0)", Disconnect::Deleted),
-            ("the peers know each other", Disconnect::Introduced),
-            ("timed out", Disconnect::Other("timed out".to_owned())),
+            ("closed by peer: the peering was deleted there (code 0)", DisconnectReason::Deleted),
+            ("the peers know each other", DisconnectReason::Introduced),
+            ("timed out", DisconnectReason::Other("timed out".to_owned())),
         ] {
-            assert_eq!(Disconnect::from_wire(text.to_owned()), expected);
+            assert_eq!(DisconnectReason::from_wire(text.to_owned()), expected);
         }
     }
 }

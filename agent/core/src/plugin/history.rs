@@ -78,7 +78,8 @@ impl History {
         self.series.len()
     }
 
-    /// Adds a run, which may create up to `new_series_max` series. A series for which the run has no value gets a gap.
+    /// Records the samples of one run, creating at most `new_series_max` new series. If the run has no value for an
+    /// existing series, that series gets a gap.
     pub fn record<'a>(&mut self, now: Instant, samples: impl Iterator<Item = Sample<'a>>, new_series_max: usize) {
         push_evicting_oldest(&mut self.times, seconds_since_start(now));
         for series in &mut self.series {
@@ -163,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn the_history_drops_old_runs_and_series_without_recent_values() {
+    fn old_runs_and_series_that_have_no_recent_values_are_evicted_from_the_history() {
         let mut history = History::default();
         history.record(instant_at(0), [gauge("once", 1.0)].into_iter(), 9);
         for run in 1..=RUNS_MAX {

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// The longest pause that a receiver can ask for, so that one wrong response cannot stop alerts for days.
-const REQUESTED_DELAY_MAX: Duration = Duration::from_secs(3600);
+/// The longest retry delay that an alert receiver can request. Without this limit, one wrong response could stop alerts
+/// for days.
+const REQUESTED_RETRY_DELAY_MAX: Duration = Duration::from_secs(3600);
 
 /// What happened to an alert.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -138,7 +139,7 @@ impl Retry {
     /// The shortest time to wait before the next attempt.
     pub fn minimum_delay(self) -> Duration {
         match self {
-            Retry::After(delay) => delay.min(REQUESTED_DELAY_MAX),
+            Retry::After(delay) => delay.min(REQUESTED_RETRY_DELAY_MAX),
             Retry::Soon | Retry::Never => Duration::ZERO,
         }
     }

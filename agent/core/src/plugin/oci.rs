@@ -123,7 +123,7 @@ impl Challenge {
         scheme.eq_ignore_ascii_case("bearer").then_some(())?;
         let (mut realm, mut service, mut scopes) = (None, None, Vec::new());
         while let Some((name, after_name)) = rest.split_once('=') {
-            let (value, after_value) = parameter_value(after_name.trim_start())?;
+            let (value, after_value) = split_parameter_value(after_name.trim_start())?;
             match name.trim_matches([' ', ',']).to_ascii_lowercase().as_str() {
                 "realm" => realm = realm.or(Some(value)),
                 "service" => service = service.or(Some(value)),
@@ -136,10 +136,12 @@ impl Challenge {
     }
 }
 
-/// Returns the scopes to request a token for: those of the challenge, or else the client's `repository`.
+/// Returns the scopes for a token request. Uses the challenge's scopes (`challenged`) if there are any, and otherwise a
+/// scope for `repository`.
 ///
-/// A registry behind a path prefix knows the repository by another name, so the challenge's names count. `actions`,
-/// such as `pull,push`, are added to them, because not every registry repeats its challenge if a token lacks an action.
+/// The challenge's scopes take precedence, because a registry that is served under a path prefix uses a different
+/// repository name than the client does. This function adds `actions`, such as `pull,push`, to each repository scope,
+/// because some registries send no second challenge when a token lacks an action.
 pub fn token_scopes(challenged: &[String], repository: &str, actions: &str) -> Vec<String> {
     if challenged.is_empty() {
         return vec![format!("repository:{repository}:{actions}")];
@@ -154,8 +156,8 @@ pub fn token_scopes(challenged: &[String], repository: &str, actions: &str) -> V
     challenged.iter().map(with_actions).collect()
 }
 
-/// Splits a token or a quoted string from the start of `text`.
-fn parameter_value(text: &str) -> Option<(String, &str)> {
+/// Parses the header parameter value, quoted or not, at the start of `text`. Returns the value and the remaining text.
+fn split_parameter_value(text: &str) -> Option<(String, &str)> {
     let Some(quoted) = text.strip_prefix('"') else {
         let (value, rest) = text.split_once(',').unwrap_or((text, ""));
         return Some((value.trim().to_owned(), rest));
@@ -175,7 +177,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn references_round_trip_through_parse_and_display() {
+    fn a_reference_is_unchanged_after_parsing_and_formatting() {
         let pinned = format!("ghcr.io/acme/ping:1.0@{}", Digest::of(b"manifest"));
         for text in ["localhost/ping", "127.0.0.1:5000/a/b_c/d-e:V1.0_x", "[::1]:5000/ping:1", &pinned] {
             assert_eq!(Reference::parse(text).unwrap().to_string(), text);
@@ -202,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_requested_for_the_names_in_the_challenge() {
+    fn a_token_request_uses_the_scopes_from_the_challenge() {
         let scopes = |challenged: &[String]| token_scopes(challenged, "proxy/ping", "pull,push");
         assert_eq!(scopes(&[]), ["repository:proxy/ping:pull,push"]);
         let challenged = ["repository:host:5000/ping:pull".to_owned(), "aws".to_owned()];

@@ -1,15 +1,17 @@
 //! Plugin releases: a component together with its precompiled variants, by engine version and CPU architecture.
 //!
-//! The component is stored under the plugin's name, as in version 0.6. The release file is stored as an ordinary plugin
-//! file under a second name, [`store_name`], with the component's digest as its version. Servers of any version
-//! therefore store and prune releases by the same rules, and releases need no Raft command of their own.
+//! The component is stored under the plugin's name, as in lictor 0.6. The release file is stored as an ordinary plugin
+//! file under a second name, [`store_name`], and uses the component's digest as its version. Servers of any lictor
+//! version therefore store and prune releases by the same rules as other plugin files, and releases need no Raft
+//! command of their own.
 //!
 //! ```text
 //! release file: "lictor-release-1", the Manifest in postcard, then each variant's compressed code in manifest order
 //! ```
 //!
-//! The file is signed as a whole, like any plugin file. Each variant is also signed separately, so an agent can
-//! download and verify one variant, and a publisher can add variants without signing code that another key built.
+//! The release file is signed as a whole, like any plugin file. Each variant is also signed separately. An agent can
+//! therefore download and verify a single variant. A publisher can also add variants without having to sign the code
+//! that other publishers built.
 
 use std::fmt;
 use std::ops::Range;
@@ -20,8 +22,8 @@ use super::signature::{self, PublicKey, Signature, SignatureError, SigningKey};
 use crate::digest::Digest;
 use crate::state::plugin::{FILE_BYTES_MAX, NAME_BYTES_MAX, SUMMARY_BYTES_MAX, VERSION_BYTES_MAX};
 
-/// The first bytes of a release file. Running agents must read the releases of later versions, so these bytes never
-/// change.
+/// The first bytes of a release file. These bytes never change, because running agents must be able to read release
+/// files from later lictor versions.
 const MAGIC: &[u8] = b"lictor-release-1";
 
 /// The suffix of the name under which a plugin's releases are stored.
@@ -228,9 +230,9 @@ impl Manifest {
         Ok(())
     }
 
-    /// Returns the positions of the variants that an agent downloads. The first is the variant that the agent runs. One
-    /// variant for each newer engine version follows, so that the agent can be upgraded while no server is reachable.
-    /// Native code is preferred.
+    /// Returns the indexes of the variants that an agent downloads. The agent runs the first variant in the list. The
+    /// rest of the list has one variant for each engine version that is newer than the agent's, so that the agent can
+    /// be upgraded while no server is reachable. Native code is preferred over portable code.
     ///
     /// # Errors
     /// The agent cannot run any variant.
@@ -289,8 +291,9 @@ impl Release {
         self.insert(variant, code);
     }
 
-    /// Copies the variants of an earlier release of the same component, unless this release replaces them. To stay
-    /// within the limit on engine versions, skips the variants for the oldest versions.
+    /// Copies the variants from an earlier release of the same component. Skips a variant if this release already has
+    /// one for the same engine version and target. Also skips the oldest engine versions if necessary to stay within
+    /// the limit on engine versions.
     pub fn inherit_variants(&mut self, earlier: Release) {
         if earlier.manifest.component != self.manifest.component {
             return;
@@ -300,13 +303,13 @@ impl Release {
         for (variant, code) in variants {
             let engines = self.manifest.engines();
             let has_capacity = engines.len() < ENGINES_MAX || engines.contains(&variant.engine);
-            if has_capacity && self.search_variant(&variant).is_err() {
+            if has_capacity && self.find_variant_position(&variant).is_err() {
                 self.insert(variant, code);
             }
         }
     }
 
-    fn search_variant(&self, variant: &Variant) -> Result<usize, usize> {
+    fn find_variant_position(&self, variant: &Variant) -> Result<usize, usize> {
         let variants = &self.manifest.variants;
         let key = (variant.engine, &variant.target);
         let found = variants.iter().position(|other| (other.engine, &other.target) == key);
@@ -315,7 +318,7 @@ impl Release {
 
     /// Inserts or replaces a variant. The variants stay sorted, so that the same variants always give the same file.
     fn insert(&mut self, variant: Variant, code: Vec<u8>) {
-        match self.search_variant(&variant) {
+        match self.find_variant_position(&variant) {
             Ok(position) => (self.manifest.variants[position], self.code[position]) = (variant, code),
             Err(position) => {
                 self.manifest.variants.insert(position, variant);

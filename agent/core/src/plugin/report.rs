@@ -1,8 +1,9 @@
 //! The plugin status that agents report to the leader, for `plugin show`.
 //!
-//! Reports are held in the leader's memory, so they cause no Raft writes. An agent sends its report whenever it
-//! changes, and then holds a blocking query that returns when the leader changes. The open query also keeps the report
-//! from expiring. An agent that restarts without plugins sends nothing, so its old report expires.
+//! Reports are held in the leader's memory, so they cause no Raft writes. An agent sends its report whenever the report
+//! changes. The agent then keeps a blocking query open, which returns when a different server becomes the leader. While
+//! that query is open, the report does not expire. If an agent restarts without plugins, it sends nothing, so its old
+//! report expires.
 
 use std::collections::BTreeMap;
 
@@ -120,7 +121,7 @@ pub struct Node<'a> {
 struct Entry {
     report: Report,
     index: u64,
-    /// The number of blocking queries that the agent holds.
+    /// The number of open blocking queries from the reporting agent.
     queries: u32,
     last_request_ms: UnixMs,
 }
@@ -216,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn a_nodes_plugin_state_is_derived_from_its_report_and_from_gossip() {
+    fn the_plugin_state_of_a_node_is_derived_from_reported_versions_and_from_gossip() {
         for (report, node, expected) in [
             (report("a", "", ""), NODE, NodeState::Active),
             (report("a", "b", ""), NODE, NodeState::Rejected),
@@ -247,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn reports_are_bounded_and_printable() {
+    fn reports_are_limited_in_size_and_stripped_of_control_characters() {
         let mut reports = Reports::default();
         reports.store("n1", report("a", "", &format!("x\u{1b}\n{}", "é".repeat(1000))), 0).unwrap();
         let error = &reports.status(NODE, "ping", 0).1.unwrap().error;

@@ -1,7 +1,8 @@
 //! The state machine for plugin upgrades: load the candidate, run it in a trial, then activate it.
 //!
 //! A candidate is rejected if it fails to load, fails in the trial, or reports a worse check status than the active
-//! version in the same trial. The active version then stays. Versions are opaque values compared by equality.
+//! version in the same trial. After a rejection, the active version keeps running. Versions are opaque values that are
+//! compared only for equality.
 
 use std::fmt::Display;
 
@@ -28,7 +29,8 @@ pub enum Input<V> {
         /// The reason to reject the version; `None` if the trial passed.
         fault: Option<String>,
     },
-    /// The operator cleared the rejection, so the version is loaded again when it is next wanted.
+    /// The operator cleared the rejection. The rejected version will be loaded again the next time that the plugin's
+    /// source selects this version.
     Retry {
         /// Whether to activate the version without comparing it with the active version.
         force: bool,
@@ -44,7 +46,7 @@ pub enum Output<V> {
     Try(V),
     /// Activate the version.
     Serve(V),
-    /// Reject the version. The active version stays.
+    /// Reject the version. The active version keeps running.
     Refuse {
         /// The version.
         version: V,
@@ -67,13 +69,13 @@ pub struct Rollout<V> {
     serving: Option<V>,
     candidate: Option<Candidate<V>>,
     refused: Option<(V, String)>,
-    /// The version that skips its trials.
+    /// The version, if any, that is activated without trial runs.
     forced: Option<V>,
 }
 
 impl<V: Clone + PartialEq> Rollout<V> {
-    /// Creates a rollout with the active version, if any. A version that replaces another must first pass `trials`
-    /// trials.
+    /// Creates a rollout in which `serving` is the active version, if any. A new version must pass `trials` trial runs
+    /// before it replaces an active version.
     pub fn new(serving: Option<V>, trials: u32) -> Self {
         Rollout { trials, serving, candidate: None, refused: None, forced: None }
     }
@@ -84,7 +86,7 @@ impl<V: Clone + PartialEq> Rollout<V> {
         Rollout { refused, ..self }
     }
 
-    /// Sets the version that skips its trials.
+    /// Sets the version, if any, that is activated without trial runs.
     #[must_use]
     pub fn with_forced_version(self, forced: Option<V>) -> Self {
         Rollout { forced, ..self }
@@ -105,7 +107,7 @@ impl<V: Clone + PartialEq> Rollout<V> {
         self.candidate.as_ref().map(|candidate| (&candidate.version, candidate.trials_passed))
     }
 
-    /// The last rejected version and the reason, while that version is still wanted.
+    /// The last rejected version and the reason, as long as the plugin's source still selects that version.
     pub fn last_rejection(&self) -> Option<(&V, &str)> {
         self.refused.as_ref().map(|(version, reason)| (version, reason.as_str()))
     }
@@ -113,7 +115,7 @@ impl<V: Clone + PartialEq> Rollout<V> {
     /// Processes an event. Events about a version that is no longer the candidate are ignored.
     pub fn step(&mut self, input: Input<V>) -> Option<Output<V>> {
         match input {
-            Input::Wanted(version) => self.handle_wanted(version),
+            Input::Wanted(version) => self.handle_wanted_version(version),
             Input::Loaded(version) => {
                 self.candidate_is(&version).then_some(())?;
                 match self.needs_comparison_with_active(&version) && self.trials > 0 {
@@ -140,7 +142,7 @@ impl<V: Clone + PartialEq> Rollout<V> {
 
     /// Handles the selection of `version` by the plugin's source. A rejected version is tested again only after another
     /// version has been selected, or when the operator requests a retry.
-    fn handle_wanted(&mut self, version: V) -> Option<Output<V>> {
+    fn handle_wanted_version(&mut self, version: V) -> Option<Output<V>> {
         self.forced.take_if(|forced| *forced != version);
         if self.serving.as_ref() == Some(&version) {
             (self.candidate, self.refused) = (None, None);
@@ -171,10 +173,10 @@ impl<V: Clone + PartialEq> Rollout<V> {
     }
 }
 
-/// Compares the results of one check under both versions, and returns the reason to reject the candidate, if any. The
-/// candidate is rejected if it alone failed, or if it reported a worse status. An `Err` argument is a run that returned
-/// no status.
-pub fn check_rejection_reason<E: Display>(
+/// Compares the results of one check under the active version and the candidate. Returns the reason to reject the
+/// candidate, if any. The candidate is rejected if it failed while the active version did not, or if it reported a
+/// worse status. An `Err` argument means that the run failed and returned no status.
+pub fn health_check_rejection_reason<E: Display>(
     check: &str,
     serving: Result<Status, E>,
     candidate: Result<Status, E>,
@@ -191,9 +193,10 @@ pub fn check_rejection_reason<E: Display>(
     }
 }
 
-/// Compares the discovery results of both versions, and returns the reason to reject the candidate, if any. Each result
-/// is the number of services found. Discovery protocols lose packets, so the numbers may differ. The candidate is
-/// rejected only if it alone fails, or if it alone finds nothing.
+/// Compares the discovery results of the active version and the candidate. Returns the reason to reject the candidate,
+/// if any. Each result is the number of services found. Discovery protocols lose packets, so the numbers may differ.
+/// The candidate is therefore rejected only if it fails while the active version succeeds, or if it finds nothing while
+/// the active version finds services.
 pub fn discovery_rejection_reason<E: Display>(
     block: &str,
     serving: Result<usize, E>,
@@ -208,7 +211,8 @@ pub fn discovery_rejection_reason<E: Display>(
     }
 }
 
-/// The reason to reject a candidate after a dry run of the same notifier with both versions.
+/// Compares dry runs of one notifier under the active version and the candidate. Returns the reason to reject the
+/// candidate, if any.
 pub fn notifier_rejection_reason<E: Display>(
     block: &str,
     serving: Result<(), E>,
@@ -225,7 +229,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_discoverer_or_notifier_update_is_rejected_only_for_a_regression() {
+    fn a_new_discoverer_or_notifier_is_rejected_only_if_it_is_worse_than_the_active_version() {
         fn crashed_result<T>() -> Result<T, String> {
             Err("crashed".to_owned())
         }
@@ -265,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_version_is_activated_after_its_trials() {
+    fn a_new_version_is_activated_after_the_required_trial_runs_succeed() {
         let mut rollout = rollout_with_active_version(1, 2);
         assert_eq!(rollout.step(Input::Wanted(2)), Some(Output::Load(2)));
         assert_eq!(rollout.step(Input::Loaded(2)), Some(Output::Try(2)));
@@ -284,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failing_version_is_rejected_once_and_the_old_one_stays_active() {
+    fn a_failing_version_is_not_retried_and_the_old_version_stays_active() {
         for failure in [Input::Refused { version: 2, reason: "torn".to_owned() }, tried_input(2, Some("torn"))] {
             let mut rollout = rollout_with_active_version(1, 2);
             rollout.step(Input::Wanted(2));
@@ -297,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn a_version_rejected_before_a_restart_stays_rejected_until_the_operator_retries() {
+    fn a_rejected_version_stays_rejected_after_a_restart_until_the_operator_retries_it() {
         for (force, expected) in [(false, Output::Try(2)), (true, Output::Serve(2))] {
             let mut rollout = Rollout::new(Some(1), 2).with_rejection(Some((2, "worse".to_owned())));
             assert_eq!(rollout.step(Input::Wanted(2)), None);
@@ -329,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn a_candidate_with_a_worse_check_status_than_the_active_version_is_rejected() {
+    fn a_candidate_is_rejected_if_it_gives_a_worse_check_result_than_the_active_version() {
         use Status::{Critical, Passing, Warning};
         let failed = || Err("trapped".to_owned());
         for (serving, candidate, faulty) in [
@@ -342,7 +346,7 @@ mod tests {
             (failed(), Ok(Critical), false),
         ] {
             assert_eq!(
-                check_rejection_reason("web", serving.clone(), candidate.clone()).is_some(),
+                health_check_rejection_reason("web", serving.clone(), candidate.clone()).is_some(),
                 faulty,
                 "{serving:?} {candidate:?}"
             );

@@ -12,14 +12,14 @@ use crate::digest::Digest;
 /// The format version of [`SavedState`].
 const FORMAT: u32 = 1;
 
-/// Where a plugin file came from, with the evidence that it may be loaded.
+/// Where a plugin file came from. Includes any signature that is needed to authorize loading the file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Provenance {
-    /// The `path` of the plugin block.
+    /// The file came from the `path` in the `plugin` configuration block.
     Path,
     /// The directory of bundled plugins. These files are not copied, because they are upgraded with the agent.
     Bundled,
-    /// The file that was published, with the file's signature, if any.
+    /// The file was published to the servers. Holds the file's signature, if any.
     Published(Option<Signature>),
     /// A variant from the release of a published component. The file is compressed.
     Variant(Variant),
@@ -46,7 +46,8 @@ pub struct Trust<'a> {
 }
 
 impl Artifact {
-    /// Checks that this file of `version` may be loaded. Returns whether it may also be loaded as native code.
+    /// Checks that the trust settings permit loading this file, which belongs to `version`. On success, returns whether
+    /// the file may also be loaded as native code.
     ///
     /// # Errors
     /// The file needs a trusted signature and has none.
@@ -65,8 +66,8 @@ impl Artifact {
         }
     }
 
-    /// Whether the file may run on `platform`. For a precompiled file that is not part of a release, only the engine
-    /// can confirm compatibility.
+    /// Whether the file may run on `platform`. Returns `true` for any precompiled file that is not part of a release,
+    /// because only the WebAssembly engine can check whether such a file is compatible.
     pub fn runs_on_platform(&self, platform: &Platform) -> bool {
         match &self.provenance {
             Provenance::Variant(variant) => variant.runs_on(platform),
@@ -167,8 +168,8 @@ impl SavedState {
         serde_json::to_vec(self).expect("the state has no maps or floats, so it always serializes")
     }
 
-    /// Returns the state that applies when the agent starts. A plugin starts without a previous version if it was
-    /// removed, or if its source was changed while the agent was stopped.
+    /// Returns the state that applies when the agent starts. The saved state is discarded if the plugin was removed, or
+    /// if the plugin's source was changed while the agent was stopped.
     pub fn adjusted_for_startup(self, origin: &str, conditions: &Digest) -> SavedState {
         match self.origin == origin && !self.is_removed {
             true => self.adjusted_for_reload(origin, conditions),
@@ -190,7 +191,7 @@ mod tests {
     use crate::plugin::signature::SigningKey;
 
     #[test]
-    fn precompiled_code_is_trusted_only_from_a_configured_path_or_a_currently_trusted_signer() {
+    fn precompiled_code_is_accepted_only_from_a_configured_path_or_a_currently_trusted_signer() {
         let (key, other) = (SigningKey::from_seed(&[1; 32]).0, SigningKey::from_seed(&[2; 32]).0);
         let (version, digest) = (Digest::of(b"component"), Digest::of(b"code"));
         let engine = EngineVersion { wasmtime: 48, revision: 1 };
@@ -217,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restart_discards_saved_state_that_a_config_change_made_stale() {
+    fn stale_saved_state_is_discarded_at_startup_after_a_config_change() {
         let (block, edited) = (Digest::of(b"block"), Digest::of(b"edited block"));
         let state = SavedState {
             active: Some(Version { digest: Digest::of(b"good"), artifacts: Vec::new() }),

@@ -1,9 +1,9 @@
 //! The subset of JSON Schema (draft 2020-12) listed in `wit/about.wit`. Parsing is strict, so no constraint is ignored.
 //!
-//! Parsing bounds a schema's size, depth and weight (see `SCHEMA_COMPLEXITY_MAX`). The cost of validating a config is
-//! at most the schema's weight times the number of values in the config. Annotations (`title`, `description`,
-//! `default`, `examples`, `$schema`) are skipped. Any other unknown keyword is an error, reported with its JSON pointer
-//! (RFC 6901).
+//! The parser limits a schema's size, depth and weight (`SCHEMA_WEIGHT_MAX` defines the weight). The cost of
+//! validating a config is at most the schema's weight times the number of values in the config. Annotations (`title`,
+//! `description`, `default`, `examples`, `$schema`) are skipped. Any other unknown keyword is an error, reported with
+//! its JSON pointer (RFC 6901).
 
 mod check;
 mod parse;
@@ -16,9 +16,9 @@ use std::collections::{BTreeMap, BTreeSet};
 pub const TEXT_BYTES_MAX: usize = 64 << 10;
 /// The maximum nesting depth.
 pub const DEPTH_MAX: usize = 32;
-/// The maximum weight of a schema. The root, each subschema, each `enum` value and each `required` name count as 1, and
-/// each pattern as 16.
-pub(crate) const SCHEMA_COMPLEXITY_MAX: usize = 1024;
+/// The maximum weight of a schema. The root, each subschema, each `enum` value and each `required` name add 1 to the
+/// weight. Each pattern adds 16.
+pub(crate) const SCHEMA_WEIGHT_MAX: usize = 1024;
 /// The maximum number of messages per validation.
 pub const MESSAGES_MAX: usize = 16;
 

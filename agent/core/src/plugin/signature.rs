@@ -64,12 +64,13 @@ impl Signature {
 
     /// Whether the signature is valid for its key and the file with this digest.
     pub fn verifies(&self, digest: &Digest) -> bool {
-        self.verifies_in_domain(DOMAIN_SEPARATION_PREFIX, digest)
+        self.is_valid_in_domain(DOMAIN_SEPARATION_PREFIX, digest)
     }
 
-    /// Like [`Signature::verifies`], for a purpose that has its own prefix.
-    pub(crate) fn verifies_in_domain(&self, prefix: &[u8], digest: &Digest) -> bool {
-        // Anyone can forge signatures for the key of all zeros, which an operator may have configured as a placeholder.
+    /// Like [`Signature::verifies`], but uses `prefix` as the domain separation prefix.
+    pub(crate) fn is_valid_in_domain(&self, prefix: &[u8], digest: &Digest) -> bool {
+        // Reject the all-zero key, because anyone can forge signatures for it. An operator may have configured that key
+        // as a placeholder.
         let key = UnparsedPublicKey::new(&ED25519, self.key.0);
         self.key.0 != [0; 32] && key.verify(&message_to_sign(prefix, digest), &self.bytes()).is_ok()
     }
@@ -136,7 +137,7 @@ impl SigningKey {
         self.sign_in_domain(DOMAIN_SEPARATION_PREFIX, digest)
     }
 
-    /// Like [`SigningKey::sign`], for a purpose that has its own prefix.
+    /// Like [`SigningKey::sign`], but uses `prefix` as the domain separation prefix.
     pub(crate) fn sign_in_domain(&self, prefix: &[u8], digest: &Digest) -> Signature {
         let signature = self.0.sign(&message_to_sign(prefix, digest));
         Signature::new(self.public(), signature.as_ref().try_into().expect("an ed25519 signature has 64 bytes"))
@@ -156,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_round_trips_through_pkcs8() {
+    fn a_signing_key_can_be_restored_from_its_pkcs8_encoding() {
         let (key, pkcs8) = SigningKey::from_seed(&[7; 32]);
         let read = SigningKey::from_pkcs8(&pkcs8).unwrap();
         assert_eq!(read.public(), key.public());
@@ -165,7 +166,7 @@ mod tests {
 
     #[test]
     fn no_signature_is_valid_for_the_key_of_all_zeros() {
-        // Ed25519 accepts this signature for about one in four messages.
+        // With the all-zero key, Ed25519 accepts this all-zero signature for about 25% of messages.
         let forged = Signature::new(PublicKey([0; 32]), &[0; 64]);
         assert!(!(0..=u8::MAX).any(|number| forged.verifies(&Digest::of(&[number]))));
     }

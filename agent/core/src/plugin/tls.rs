@@ -1,12 +1,14 @@
-//! The TLS settings that a check, notifier or discoverer gives to the connections of its plugin.
+//! The TLS settings for a plugin's connections, as configured by the check, notifier or discoverer that uses the
+//! plugin.
 //!
-//! The agent applies the settings outside the sandbox. [`crate::origin`] decides which files a check may name.
+//! The agent applies the settings outside the sandbox. [`crate::origin`] decides which files a check's TLS settings may
+//! refer to.
 
 use serde::{Deserialize, Serialize};
 
 use crate::digest::Digest;
 
-/// The `tls_*` settings of one definition.
+/// The `tls_*` settings of one check, notifier or discoverer.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PluginTls {
     /// The server name to send and verify; empty to use the target host.
@@ -20,16 +22,17 @@ pub struct PluginTls {
 /// The certificates that are accepted from a server.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Trust {
-    /// Those that one of the system's CAs has issued for the server name.
+    /// Certificates that one of the system's CAs has issued for the server name.
     #[default]
     System,
     /// Any certificate.
     Any,
-    /// Those with one of these fingerprints, whatever their issuer, names and dates.
+    /// Certificates with one of these fingerprints, regardless of their issuer, names and validity dates.
     Pins(Vec<Digest>),
-    /// Those that a CA in this PEM file has issued for the server name. The file's own certificates count as pins.
+    /// Certificates that a CA in this PEM file has issued for the server name. The certificates in the file are also
+    /// accepted as pinned certificates.
     CaFile(String),
-    /// Like [`Trust::CaFile`], with the PEM text.
+    /// Like [`Trust::CaFile`], but holds the PEM text instead of a path.
     CaPem(String),
 }
 
@@ -53,7 +56,7 @@ impl PluginTls {
         ca_file.into_iter().chain(client_files).map(String::as_str)
     }
 
-    /// Whether a setting is used that the built-in checks do not support.
+    /// Whether these settings use a feature that plugin checks support but built-in checks lack.
     pub fn needs_plugin(&self) -> bool {
         self.client.is_some() || !matches!(self.trust, Trust::System | Trust::Any)
     }

@@ -86,7 +86,7 @@ pub struct Failover {
     pub nearest_n: i64,
     /// The datacenters to try after the `nearest_n` nearest datacenters.
     pub datacenters: Option<Vec<String>>,
-    /// The peer to query exclusively. Used only by DNS lookups, which are not stored queries.
+    /// If set, only this peer is queried. Only DNS lookups set this field; it is never part of a stored query.
     #[serde(skip)]
     pub peer: String,
 }
@@ -216,7 +216,7 @@ impl Query {
     /// Validates the query, with Consul's error messages.
     ///
     /// # Errors
-    /// Describes the invalid field.
+    /// The query is invalid. The error describes the invalid field.
     pub fn check(&self) -> Result<(), QueryError> {
         let service = &self.service;
         if self.name.is_empty() && self.session.is_empty() && !self.is_template() {
@@ -316,7 +316,7 @@ mod tests {
         serde_json::from_value(value).expect("it is well formed")
     }
 
-    fn put(trial: &mut StateHarness, query: &Query) {
+    fn store_query(trial: &mut StateHarness, query: &Query) {
         assert_eq!(query.check(), Ok(()));
         let op = DocumentOp::Put { document: Box::new(query.document()), cas: None };
         assert_eq!(trial.apply(Command::Documents(vec![op])), Reply::Bool(true));
@@ -355,7 +355,7 @@ mod tests {
             (json!({"Service": "web", "IgnoreCheckIDs": ["c-w3"]}), &["w1", "w2", "w3"]),
             (json!({"Service": "web", "ServiceMeta": {"x": "y"}}), &[]),
         ] {
-            put(&mut trial, &query_from_json(json!({"ID": "q", "Name": "Q1", "Service": wanted})));
+            store_query(&mut trial, &query_from_json(json!({"ID": "q", "Name": "Q1", "Service": wanted})));
             assert_eq!(
                 find_instance_ids(&trial, "q1").as_deref(),
                 Some(&expected.iter().map(|id| (*id).to_owned()).collect::<Vec<_>>()[..])
@@ -371,8 +371,8 @@ mod tests {
         let template = |regexp: &str| json!({"Type": "name_prefix_match", "Regexp": regexp});
         let geo = json!({"ID": "g", "Name": "geo-", "Template": template("^geo-(.*?)-([^-]+?)$"),
             "Service": {"Service": "${match(1)}", "Tags": ["${match(2)}"]}});
-        put(&mut trial, &query_from_json(geo));
-        put(
+        store_query(&mut trial, &query_from_json(geo));
+        store_query(
             &mut trial,
             &query_from_json(json!({"ID": "all", "Template": template(""), "Service": {"Service": "${name.full}"}})),
         );
@@ -388,7 +388,7 @@ mod tests {
         let mut trial = StateHarness::new();
         trial.register_successfully(registration(node("n1"), None, vec![]));
         trial.create_session(session("s1", "n1", &[]));
-        put(&mut trial, &query_from_json(json!({"ID": "q", "Session": "s1", "Service": {"Service": "web"}})));
+        store_query(&mut trial, &query_from_json(json!({"ID": "q", "Session": "s1", "Service": {"Service": "web"}})));
         assert!(Query::by_id(&trial.state, "q").is_some());
         trial.destroy_session("s1");
         assert_eq!(trial.state.document(Collection::Query, "q").value, None);

@@ -92,7 +92,7 @@ pub(super) fn render_template(query: &Query, asked: &str) -> Query {
     let found = compile_template_pattern(&query.template.regexp).ok().and_then(|pattern| pattern.captures(asked));
     let mut query = query.clone();
     for (_, text) in interpolated_fields(&mut query.service) {
-        // Interpolation fails only for a string that a newer version wrote. Leave such a string unchanged.
+        // Interpolation can fail only if a newer version of lictor stored the string. Leave such a string unchanged.
         if let Ok(filled) = interpolate_variables(text, |variable| {
             template_variable_value(variable, asked, &query.name, found.as_ref())
         }) {

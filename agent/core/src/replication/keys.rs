@@ -13,10 +13,10 @@ use crate::state::plugin::{self, KEY_PREFIX};
 use crate::state::txn::TxnOp;
 
 /// The maximum number of writes per transaction.
-const OPS_MAX: usize = 64;
+const TRANSACTION_OPS_MAX: usize = 64;
 
 /// The maximum total value size per transaction, in bytes. A single larger value gets its own transaction.
-const VALUE_BYTES_MAX: usize = 512 << 10;
+const TRANSACTION_VALUE_BYTES_MAX: usize = 512 << 10;
 
 /// A replication rule. The field names match consul-replicate's.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -92,7 +92,7 @@ impl Rule {
         overlaps && self.destination() == self.source && !self.excludes(KEY_PREFIX)
     }
 
-    /// Whether this rule replicates this plugin's version key under its original name.
+    /// Whether this rule replicates the version key of the plugin `name` without renaming the key.
     #[must_use]
     pub fn replicates_version_key_of(&self, name: &str) -> bool {
         self.local_key(&plugin::plugin_version_key(name)) == Some(plugin::plugin_version_key(name))
@@ -155,7 +155,7 @@ pub enum RuleError {
 /// Rejects rules with overlapping destinations, or with the local datacenter as their source.
 ///
 /// # Errors
-/// Names the invalid rule and the remedy.
+/// A rule is invalid. The error names the rule and the remedy.
 pub fn check(rules: &[Rule], datacenter: &str) -> Result<(), RuleError> {
     for (position, rule) in rules.iter().enumerate() {
         if rule.datacenter.is_empty() || rule.datacenter.eq_ignore_ascii_case(datacenter) {
@@ -178,7 +178,7 @@ fn split_into_transactions(ops: Vec<KvOp>) -> Vec<Command> {
     let (mut together, mut bytes) = (Vec::new(), 0);
     for op in ops {
         let size = if let KvOp::Set(write) = &op { write.value.len() } else { 0 };
-        if together.len() == OPS_MAX || !together.is_empty() && bytes + size > VALUE_BYTES_MAX {
+        if together.len() == TRANSACTION_OPS_MAX || !together.is_empty() && bytes + size > TRANSACTION_VALUE_BYTES_MAX {
             commands.push(Command::Txn(std::mem::take(&mut together)));
             bytes = 0;
         }
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn local_keys_converge_to_the_source() {
+    fn replication_makes_the_local_keys_equal_to_the_source_keys() {
         let mut trial = StateHarness::new();
         for key in ["copy/old", "copy/own/x", "other"] {
             let write = KvWrite { key: key.to_owned(), ..KvWrite::default() };
@@ -245,10 +245,10 @@ mod tests {
 
     #[test]
     fn a_large_set_of_keys_is_replicated_in_several_transactions() {
-        let names: Vec<String> = (0..=OPS_MAX).map(|number| format!("app/{number}")).collect();
+        let names: Vec<String> = (0..=TRANSACTION_OPS_MAX).map(|number| format!("app/{number}")).collect();
         let many: Vec<(&str, &str)> = names.iter().map(|name| (name.as_str(), "x")).collect();
         assert_eq!(replicate_keys(&mut StateHarness::new(), key_changes(false, &[], &many)).0, 2);
-        let large = "x".repeat(VALUE_BYTES_MAX);
+        let large = "x".repeat(TRANSACTION_VALUE_BYTES_MAX);
         assert_eq!(
             replicate_keys(&mut StateHarness::new(), key_changes(false, &[], &[("app/a", &large), ("app/b", &large)]))
                 .0,
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn rules_that_overlap_or_replicate_from_the_local_datacenter_are_rejected() {
+    fn a_rule_is_rejected_if_it_overlaps_another_rule_or_replicates_from_the_local_datacenter() {
         let below = Rule { destination: Some("copy/more/".to_owned()), ..rule() };
         assert_eq!(check(&[rule()], "dc2"), Ok(()));
         for (rules, datacenter, why) in [

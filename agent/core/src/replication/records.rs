@@ -13,8 +13,8 @@ use crate::state::document::OPS_MAX;
 use crate::state::tables::{Collection, Document, DocumentOp, Index};
 use crate::state::{Command, QueryResult, State};
 
-/// The replicated ACL collections. Roles refer to policies, and tokens refer to both. Until a referenced record
-/// arrives, a role or token grants fewer permissions.
+/// The replicated ACL collections. Roles refer to policies, and tokens refer to both. If a role or token refers to a
+/// record that has not been replicated yet, it grants fewer permissions until that record arrives.
 pub const ACL_COLLECTIONS: &[Collection] = &[Collection::AclPolicy, Collection::AclRole, Collection::AclToken];
 
 /// The replicated mesh collections: config entries, including intentions.
@@ -35,7 +35,8 @@ pub struct RecordChanges {
     changed: Vec<Document>,
 }
 
-/// Returns the changes to these collections since an index. A blocking query watches the topics of the collections.
+/// Returns the changes to `collections` after the index `since`. To wait for such changes, a blocking query watches the
+/// topics of those collections.
 #[must_use]
 pub fn record_changes_since(state: &State, collections: &[Collection], since: Index) -> QueryResult<RecordChanges> {
     let lists: Vec<_> = collections.iter().map(|collection| state.document_list(*collection)).collect();
@@ -97,8 +98,9 @@ pub fn plan(
         if known.is_some_and(|known| !is_copy(&known) || is_same(&known)) {
             continue;
         }
-        // In the source datacenter, a name may have moved from one record to another. In that case the record that
-        // previously had the name has also changed, so it is rewritten too.
+        // In the source datacenter, a name may have moved from one record to another. In that case, delete the replica
+        // that still holds the name. The record that lost the name has changed too, so the plan writes its replica
+        // again.
         let holder = copy.names.first().and_then(|name| state.document_named(document.collection, name).value);
         match holder.filter(|holder| holder.id != document.id) {
             Some(holder) if !is_copy(&holder) => in_the_way.push(describe(&record)),
@@ -111,7 +113,8 @@ pub fn plan(
     let mut ops: Vec<DocumentOp> =
         gone.into_iter().map(|(collection, id)| DocumentOp::Delete { collection, id, cas: None }).collect();
     ops.extend(written);
-    // A datacenter with replicated tokens needs no bootstrap token and must not issue one, so mark it as bootstrapped.
+    // A datacenter with replicated tokens needs no bootstrap token and must not issue one, so mark the datacenter as
+    // bootstrapped.
     if collections == ACL_COLLECTIONS && !ops.is_empty() && !is_bootstrapped(state) {
         let marker = Document::new(Collection::Setting, BOOTSTRAP_SETTING_ID, "{}".into());
         ops.push(DocumentOp::Put { document: Box::new(marker), cas: None });
@@ -191,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn replicas_track_their_source_records() {
+    fn replicated_acl_records_are_kept_in_sync_with_the_primary_datacenter() {
         let (mut primary, mut other) = (StateHarness::new(), StateHarness::new());
         put(&mut primary, Collection::AclPolicy, "p1", "read", json!({"Rules": "x"}));
         put(&mut primary, Collection::AclPolicy, "p2", "write", json!({"Rules": "y"}));

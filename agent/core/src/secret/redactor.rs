@@ -1,8 +1,8 @@
 //! Finds the secrets in a definition, and removes them from output.
 //!
-//! A check's target or a plugin may quote any part of a request, so the output is searched for the secret values
-//! themselves. A value from a `secret` block is always secret. For any other value, the redactor guesses from the
-//! value's name and shape.
+//! A check's target or a plugin may echo any part of a request in its output, so the redactor searches the output for
+//! the secret values themselves. A value from a `secret` block is always secret. For any other value, the redactor
+//! guesses from the value's name and shape whether it is secret.
 
 use std::cmp::Reverse;
 
@@ -15,8 +15,9 @@ use super::escapes::escaped_forms;
 use super::{HIDDEN, Secret};
 use crate::health::spec::CheckKind;
 
-/// The minimum secret length, in bytes, for redacting every occurrence of the value. A shorter value can occur in
-/// ordinary text, so it is redacted only together with its name.
+/// The minimum length, in bytes, of a secret that is redacted wherever it occurs. A shorter value can occur in ordinary
+/// text, so it is redacted only where it appears together with its name. This minimum does not apply to the value of a
+/// `secret` block.
 const SECRET_BYTES_MIN: usize = 4;
 
 /// The maximum number of strings that one redactor searches for.
@@ -48,8 +49,8 @@ fn looks_like_generated_key(value: &str) -> bool {
     !value.contains(' ') && (value.len() >= 16 || value.len() >= 8 && has_digit && has_letter)
 }
 
-/// The parts of a URL that may be secret. Parsing is lenient, because the error message for an invalid URL quotes that
-/// URL.
+/// A URL that is split into parts, so that the redactor can find the parts that may be secret. The parser also accepts
+/// invalid URLs, because error messages quote such URLs and must be redacted too.
 struct Url<'a> {
     scheme: &'a str,
     user: Option<&'a str>,
@@ -62,7 +63,8 @@ impl<'a> Url<'a> {
     fn parse(text: &'a str) -> Url<'a> {
         let (scheme, rest) = text.trim().split_once("://").unwrap_or(("", text.trim()));
         let authority = |text: &'a str| &text[..text.find(['/', '?', '#']).unwrap_or(text.len())];
-        // If a password contains a slash, the part before the slash looks like an invalid port.
+        // If a password contains a slash, the text before the slash looks like a host with an invalid port. In that
+        // case, look for the `@` beyond the slash.
         let has_bad_port = authority(rest).rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_err());
         let user_end = authority(rest).rfind('@').or_else(|| rest.rfind('@').filter(|_| has_bad_port));
         let (user, rest) = user_end.map_or((None, rest), |at| (Some(&rest[..at]), &rest[at + 1..]));
@@ -98,7 +100,7 @@ pub fn has_credentials(value: &str) -> bool {
 /// Replaces known secrets in text.
 #[derive(Clone, Debug, Default)]
 pub struct Redactor {
-    /// Each secret with its replacement, the longest first, because one secret may contain another.
+    /// Pairs of a secret and its replacement. The longest secret comes first, because one secret may contain another.
     replacements: Vec<(Secret, String)>,
 }
 
@@ -168,7 +170,7 @@ impl Redactor {
         let url = Url::parse(url);
         if let Some(user) = url.user.filter(|user| !user.is_empty()) {
             self.add_replacement(&format!("{user}@"), &format!("{HIDDEN}@"));
-            // A user name without a password is a token.
+            // If there is no password, treat the user name as a secret token.
             let password = user.split_once(':').map_or(user, |(_, password)| password);
             password.split(['/', '?', '#']).chain([password]).for_each(|part| self.add_secret(part));
             self.add_secret(&STANDARD.encode(unescape_path(user).as_deref().unwrap_or(user)));
@@ -189,7 +191,8 @@ impl Redactor {
             if !name.is_empty() && (is_secret || value.len() >= 8 && !is_word) {
                 self.add_replacement(&format!("{name}={value}"), &format!("{name}={HIDDEN}"));
             }
-            // Do not redact the values of `auth=true` and `key=default` everywhere: those words are too common.
+            // For parameters such as `auth=true` and `key=default`, do not redact every occurrence of the value,
+            // because such words are common in ordinary text.
             let is_common = is_word && ["auth", "key"].contains(&name) && !looks_like_generated_key(value);
             if is_secret && !is_common {
                 self.add_secret(value);
@@ -202,7 +205,8 @@ impl Redactor {
         if value.contains("://") {
             self.add_url_with_secret_path(value);
         } else if is_credential_name(name) {
-            // The value may follow a scheme such as `Bearer`, or be one of several cookies.
+            // Also add parts of the value, because the secret may follow a scheme such as `Bearer`, or be one of
+            // several cookies.
             let last_word = value.rsplit(' ').next().unwrap_or_default();
             let cookies = value.split(';').filter_map(|pair| Some(pair.split_once('=')?.1));
             cookies.chain([value, last_word]).for_each(|part| self.add_secret(part));
@@ -222,7 +226,7 @@ impl Redactor {
     fn add_field(&mut self, name: &str, value: &Value, is_header: bool) {
         match value {
             Value::String(text) if name == "body" => self.add_document(text),
-            // In a config, a field named `key` usually identifies a record and is not a credential.
+            // Skip a field named `key`, because in a config it usually identifies a record and is not a credential.
             Value::String(text) if is_header || name != "key" && is_credential_name(name) => {
                 self.add_named_value(name, text)
             }

@@ -1,7 +1,7 @@
 //! Applies a proposal to the state.
 //!
 //! A proposer that times out and retries can put the same proposal in the log twice. As in Consul, both copies are
-//! applied. Deduplication by proposal ID would belong here.
+//! applied. If deduplication by proposal ID is ever added, it belongs in this module.
 
 use super::command::{ApplyResult, Proposal};
 use super::tables::{Index, State};

@@ -87,7 +87,7 @@ mod tests {
     use crate::state::trial::StateHarness;
     use crate::state::{Command, snapshot};
 
-    fn put(trial: &mut StateHarness, min_quorum: u64, cas: Option<Index>) -> Reply {
+    fn set_min_quorum(trial: &mut StateHarness, min_quorum: u64, cas: Option<Index>) -> Reply {
         let config = AutopilotConfig { min_quorum, create_index: 77, modify_index: 88, ..AutopilotConfig::default() };
         trial.apply(Command::Autopilot { config: Box::new(config), cas })
     }
@@ -100,27 +100,27 @@ mod tests {
     #[test]
     fn an_update_keeps_the_create_index() {
         let mut trial = StateHarness::new();
-        assert_eq!(put(&mut trial, 1, None), Reply::Done);
+        assert_eq!(set_min_quorum(&mut trial, 1, None), Reply::Done);
         assert_eq!(stored_config(&trial), Some((1, 10, 10)));
-        assert_eq!(put(&mut trial, 1, None), Reply::Done);
+        assert_eq!(set_min_quorum(&mut trial, 1, None), Reply::Done);
         assert_eq!(stored_config(&trial), Some((1, 10, 11)));
     }
 
     #[test]
-    fn check_and_set_compares_the_modify_index() {
+    fn a_cas_update_succeeds_only_if_the_modify_index_matches() {
         let mut trial = StateHarness::new();
-        assert_eq!(put(&mut trial, 1, Some(9)), Reply::Bool(false));
-        assert_eq!(put(&mut trial, 2, Some(0)), Reply::Bool(true));
-        assert_eq!(put(&mut trial, 3, Some(0)), Reply::Bool(false));
+        assert_eq!(set_min_quorum(&mut trial, 1, Some(9)), Reply::Bool(false));
+        assert_eq!(set_min_quorum(&mut trial, 2, Some(0)), Reply::Bool(true));
+        assert_eq!(set_min_quorum(&mut trial, 3, Some(0)), Reply::Bool(false));
         assert_eq!(stored_config(&trial), Some((2, 11, 11)));
-        assert_eq!(put(&mut trial, 4, Some(11)), Reply::Bool(true));
+        assert_eq!(set_min_quorum(&mut trial, 4, Some(11)), Reply::Bool(true));
         assert_eq!(stored_config(&trial), Some((4, 11, 13)));
     }
 
     #[test]
     fn the_config_survives_a_snapshot_round_trip() {
         let mut trial = StateHarness::new();
-        put(&mut trial, 5, None);
+        set_min_quorum(&mut trial, 5, None);
         assert_eq!(snapshot::decode(&snapshot::encode(&trial.state)), Ok(trial.state));
     }
 }

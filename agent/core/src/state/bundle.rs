@@ -1,4 +1,5 @@
-//! Applies the desired state from a hub in one step. [`crate::fleet::applied::plan`] chooses the operations.
+//! Applies the desired state that a fleet hub sent, in one step. [`crate::fleet::applied::plan`] chooses the
+//! operations.
 //!
 //! Values and plugin files are read from blobs that earlier commands stored, so the command stays small.
 
@@ -12,7 +13,7 @@ use crate::fleet::applied::item_id;
 use crate::fleet::blob::BlobRef;
 use crate::fleet::desired::ItemKind;
 
-/// One operation of [`super::Command::ApplyBundle`]. Variants are only appended.
+/// One operation of [`super::Command::ApplyBundle`]. Add new variants only at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BundleOp {
     /// Writes or deletes a document, or checks its modify index.
@@ -21,7 +22,7 @@ pub enum BundleOp {
     PutKey(String, BlobRef),
     /// Deletes a key.
     DeleteKey(String),
-    /// Deletes the keys under a prefix, except those recorded as items of the applied desired state.
+    /// Deletes the keys under a prefix, except the keys that are recorded as part of the applied desired state.
     PrunePrefix(String),
     /// Copies a blob into the plugin store, and publishes it under a name.
     PutPlugin(String, Box<PluginVersion>),
@@ -45,20 +46,20 @@ impl Write<'_> {
                 self.apply_kv_op(&KvOp::Set(KvWrite { key: key.clone(), value, flags: 0 })).map(drop)
             }
             BundleOp::DeleteKey(key) => self.apply_kv_op(&KvOp::Delete { key: key.clone() }).map(drop),
-            BundleOp::PrunePrefix(prefix) => self.prune_prefix(prefix),
+            BundleOp::PrunePrefix(prefix) => self.prune_unmanaged_keys(prefix),
             BundleOp::PutPlugin(name, version) => {
                 let content = self.state.blob(&BlobRef { digest: version.digest, size: version.size });
                 self.put_plugin(name, version, &content.ok_or(Reply::Bool(false))?)
             }
             BundleOp::RemovePlugin(name) => {
-                self.plugin_remove(name);
+                self.remove_plugin(name);
                 Ok(())
             }
         };
         result.map_err(Reply::Refused)
     }
 
-    fn prune_prefix(&mut self, prefix: &str) -> Result<(), Refusal> {
+    fn prune_unmanaged_keys(&mut self, prefix: &str) -> Result<(), Refusal> {
         let is_extra =
             |key: &String| self.state.document(Collection::Applied, &item_id(ItemKind::Key, key)).value.is_none();
         let extra: Vec<String> =
@@ -74,6 +75,6 @@ impl Write<'_> {
         for (number, chunk) in (0..).zip(content.chunks(CHUNK_BYTES as usize)) {
             self.plugin_chunk(&version.digest, version.size, number * CHUNK_BYTES, &chunk.into())?;
         }
-        self.plugin_set(name, version, None).map(drop)
+        self.publish_plugin_version(name, version, None).map(drop)
     }
 }

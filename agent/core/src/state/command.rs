@@ -1,8 +1,8 @@
 //! The commands of the replicated log, and their results.
 //!
 //! A [`Proposal`] contains everything that servers must agree on: the command, the proposer's wall time and a unique
-//! ID. A proposal is stored as `[version][postcard]`. Variants and fields are only appended, and `tests/golden.rs` pins
-//! the bytes.
+//! ID. A proposal is stored as `[version][postcard]`. Add new variants and fields only at the end. `tests/golden.rs`
+//! verifies that the encoded bytes do not change.
 
 use std::sync::Arc;
 
@@ -105,8 +105,9 @@ pub enum Command {
     Documents(Vec<DocumentOp>),
     /// A chunk of a snapshot. The last chunk replaces the state with the snapshot.
     Restore(RestoreChunk),
-    /// A chunk of a snapshot, as in [`Command::Restore`], but the snapshot may be larger. This restore also avoids
-    /// locking out agents and tokens, whether they come from the snapshot or from the running state.
+    /// A chunk of a snapshot, as in [`Command::Restore`], but with a higher limit on the snapshot's size. This command
+    /// also merges the snapshot with the running state to avoid lockouts. Agents from either state can still connect.
+    /// The running ACL tokens are kept if the snapshot is from before the ACL bootstrap.
     Recover(RestoreChunk),
     /// Atomically apply the desired state from a hub.
     ApplyBundle(Vec<BundleOp>),
@@ -161,12 +162,12 @@ impl Command {
             Command::PluginChunk { digest, size, offset, bytes } => {
                 write.plugin_chunk(digest, *size, *offset, bytes).into()
             }
-            Command::PluginSet { name, version, cas } => match write.plugin_set(name, version, *cas) {
+            Command::PluginSet { name, version, cas } => match write.publish_plugin_version(name, version, *cas) {
                 Ok(written) => cas.map_or(Reply::Done, |_| Reply::Bool(written)),
                 Err(refusal) => Reply::Refused(refusal),
             },
             Command::PluginRemove { name } => {
-                write.plugin_remove(name);
+                write.remove_plugin(name);
                 Reply::Done
             }
             Command::Documents(ops) => write.apply_document_ops(ops),
@@ -186,7 +187,7 @@ pub struct ApplyResult {
     pub reply: Reply,
     /// The changed topics, for waking blocking queries. Not part of the reply, and not stored.
     pub changes: Vec<Topic>,
-    /// The checks that were added, removed or changed status. Not part of the reply.
+    /// The checks that were added or removed, or whose status changed. Not part of the reply.
     pub turns: Vec<Transition>,
 }
 
@@ -195,8 +196,8 @@ pub struct ApplyResult {
 pub enum Reply {
     /// An unconditional command succeeded.
     Done,
-    /// Whether a conditional write took effect. The conditional writes are `Cas`, `Lock`, `Unlock`, `DeleteCas`,
-    /// `Documents`, and `Autopilot` and `PluginSet` with an expected index.
+    /// Whether a conditional write took effect. `Cas`, `Lock`, `Unlock`, `DeleteCas` and `Documents` are always
+    /// conditional. `Autopilot` and `PluginSet` are conditional if they have an expected index.
     Bool(bool),
     /// The results of a transaction, in order. Deletions have no result.
     Txn(Vec<TxnResult>),

@@ -3,8 +3,8 @@
 //! A document's header has a fixed format, but its JSON body is extensible: a collection can gain fields without a
 //! format change, and [`Content`] preserves unknown fields. This module treats the body as opaque; callers validate a
 //! body before proposing it. A write is an atomic list of operations, so [`DocumentOp::Expect`] can make the write
-//! conditional on the documents that the proposer read. Readers must check [`Document::expires_ms`] themselves; the
-//! leader's [`crate::leader::document_timer`] only deletes expired documents.
+//! conditional on the documents that the proposer read. Readers must check [`Document::expires_ms`] themselves, because
+//! an expired document stays visible until the leader's [`crate::leader::document_timer`] deletes it.
 
 mod content;
 
@@ -253,8 +253,8 @@ impl Documents {
         Some(document)
     }
 
-    /// Copies the documents that determine datacenter membership from `before`. The settings are always copied. The
-    /// CAs, invitations and revocations are copied only if `before` has a CA.
+    /// Copies from `before` the documents that determine which agents belong to the datacenter. The settings are always
+    /// copied. The CAs, invitations and revocations are copied only if `before` has a CA.
     pub(super) fn copy_membership_documents_from(&mut self, before: &Documents) {
         let of_certificates = [Collection::Authority, Collection::Invitation, Collection::Revocation];
         let has_any = before.records.keys().any(|(collection, _)| *collection == Collection::Authority);
@@ -291,7 +291,7 @@ impl Documents {
         self.insert(document);
     }
 
-    /// Marks every collection that exists here or in `other` as replaced at `index`.
+    /// Sets the change indexes to `index` for every collection in `self` or `other`, as if its documents were replaced.
     pub(super) fn mark_replaced(&mut self, other: &Documents, index: Index) {
         let collections: Vec<Collection> = self.indexes.keys().chain(other.indexes.keys()).copied().collect();
         for collection in collections {
@@ -309,7 +309,8 @@ impl Documents {
         self.expiries.keys().filter_map(|(_, key)| self.records.get(key))
     }
 
-    /// The IDs in `collection` whose documents differ in `later`. The cost is proportional to the changes.
+    /// Returns the IDs of the documents in `collection` that differ between `self` and `later`. The cost is
+    /// proportional to the number of changes.
     pub fn changed_ids<'a>(&'a self, later: &'a Documents, collection: Collection) -> impl Iterator<Item = &'a str> {
         self.records.diff(&later.records).filter_map(move |change| {
             let (DiffItem::Add(key, _) | DiffItem::Remove(key, _) | DiffItem::Update { new: (key, _), .. }) = change;
@@ -338,7 +339,7 @@ impl Documents {
 }
 
 impl Topic {
-    /// The topic that signals that a document with an expiry time was written.
+    /// The topic that changes whenever a document with an expiry time is written.
     pub const EXPIRIES: Topic = Topic::Table("expiries");
 
     /// The topic for changes to any document in a collection.
@@ -438,8 +439,8 @@ impl Write<'_> {
         if index.is_none_or(|index| index == modified) { Ok(()) } else { Err(Reply::Bool(false)) }
     }
 
-    /// Writes a document. An unchanged document keeps its index. On failure, the document is left deleted in the draft
-    /// copy of the state.
+    /// Writes a document. An unchanged document keeps its index. A failed write still removes the document's previous
+    /// version from the draft copy of the state, so the caller must then discard the draft.
     fn document_put(&mut self, document: &Document) -> Result<(), Refusal> {
         let before = self.state.documents.remove(&document.key());
         let (create_index, modify_index) =

@@ -1,5 +1,5 @@
-//! Classifies commands by whether they enlarge the state. When a server runs short of disk space or memory, such
-//! commands are the first that it rejects.
+//! Classifies commands by whether they enlarge the state. When a server runs short of disk space or memory, it first
+//! rejects the commands that enlarge the state.
 
 use super::bundle::BundleOp;
 use super::command::{CatalogVerb, DocumentOp, KvOp, Register, TxnOp};

@@ -330,8 +330,8 @@ impl Write<'_> {
     }
 }
 
-/// Whether a lock delay is active. If more than the maximum lock delay remains, the clock has been set back and the
-/// delay is ignored. Otherwise the clock jump would extend the delay.
+/// Whether a lock delay is active. If the remaining time exceeds the maximum lock delay, the clock must have been set
+/// back. The delay then counts as inactive, so that the clock jump does not extend it.
 fn is_lock_delay_active(until_ms: u64, now_ms: u64) -> bool {
     until_ms > now_ms && until_ms - now_ms <= LOCK_DELAY_MS_MAX
 }

@@ -1,20 +1,22 @@
 //! The replicated state machine.
 //!
-//! [`tables`] holds the [`State`]: a set of persistent maps, so a clone is a cheap, immutable snapshot. [`command`]
-//! lists the commands that change the state. Each other file holds one family of records: the family's records and
-//! commands, its rules (called when a command is applied) and its queries (called by the API).
+//! The [`tables`] module defines the [`State`]. The state is a set of persistent maps, so a clone is a cheap, immutable
+//! snapshot. The [`command`] module lists the commands that change the state. Each of the other files covers one family
+//! of records, such as sessions. Such a file holds the family's records and commands, its rules (called when a command
+//! is applied) and its queries (called by the API).
 //!
-//! Records that will gain fields, and records that are only looked up by ID or name, should be a
-//! [`document::Collection`] instead of a new family. Adding a family touches five files:
+//! Use a [`document::Collection`] instead of a new family for records that will gain fields, and for records that are
+//! only looked up by ID or name. Adding a family requires changes in five files:
 //!
 //! 1. The family's own file, with its records, commands, rules, queries, topics, invariants and tests. `session.rs` is
 //!    a small example, and `plugin.rs` is an example with its own indexes.
 //! 2. This file: the `mod` line.
-//! 3. `tables.rs`: the family's field of [`State`], its variant of `Record` (the compiler enforces that the variant is
-//!    restored, but not that `State::records` writes it) and its invariants.
-//! 4. `command.rs`: one variant of [`Command`] that holds the family's own enum, as [`Command::Kv`] does, the function
-//!    that applies the command, and the command's [level](crate::level).
-//! 5. `tests/golden.rs`: an example of each command. `BLESS=1` appends the bytes.
+//! 3. `tables.rs`: the family's field in [`State`], its `Record` variant and its invariants. The compiler checks that
+//!    the variant is restored from a snapshot, but does not check that `State::records` writes the variant.
+//! 4. `command.rs`: a new variant of [`Command`], the function that applies the command, and the command's
+//!    [level](crate::level). Like [`Command::Kv`], the variant holds the family's own enum.
+//! 5. `tests/golden.rs`: an example of each command. Run the test with `BLESS=1` to add the examples' encoded bytes to
+//!    the golden files.
 //!
 //! The state machine never reads a clock, configuration or randomness. Every input that servers must agree on is part
 //! of the [`command::Proposal`].

@@ -5,8 +5,9 @@
 //! `lictor/plugins/<name>`. That key selects the version that agents run, so `kv put` with an earlier digest rolls
 //! back. Without the key, the newest version runs.
 //!
-//! Each plugin retains its last 3 files. Unpublished files are uploads in progress, limited to 4. A full store evicts
-//! the oldest uploads first, then the oldest files that are neither selected nor newest.
+//! Each plugin retains its last 3 files. An unpublished file counts as an upload in progress, and the store holds at
+//! most 4 such uploads. When the store is full, it evicts the oldest uploads first, then the oldest files that are
+//! neither the selected nor the newest version of a plugin.
 
 mod files;
 
@@ -192,7 +193,7 @@ impl State {
 
 impl Write<'_> {
     /// Publishes a file. Returns whether the `cas` condition was met.
-    pub(super) fn plugin_set(
+    pub(super) fn publish_plugin_version(
         &mut self,
         name: &str,
         version: &PluginVersion,
@@ -216,7 +217,7 @@ impl Write<'_> {
         }
         let version = PluginVersion { size, publish_index: self.index, ..version.clone() };
         let kept = before.as_ref().map_or_else(Vec::new, |before| self.plugin_versions_selected_first(before));
-        self.plugin_publish(name, version, kept, before.as_ref());
+        self.store_newest_plugin_version(name, version, kept, before.as_ref());
         let value = self.newest_plugin_digest(name).to_string();
         let flags = self.state.kv.get(&plugin_version_key(name)).map_or(0, |entry| entry.flags);
         self.apply_kv_op(&KvOp::Set(KvWrite { key: plugin_version_key(name), value: value.as_bytes().into(), flags }))?;
@@ -228,8 +229,8 @@ impl Write<'_> {
         self.state.plugins[name].versions[0].digest
     }
 
-    /// Returns a plugin's versions with the selected version first, because that version is the likeliest rollback
-    /// target.
+    /// Returns a plugin's versions with the selected version first. Once a newer version is published, the currently
+    /// selected version is the likeliest rollback target.
     fn plugin_versions_selected_first(&self, plugin: &Arc<Plugin>) -> Vec<PluginVersion> {
         let mut versions = plugin.versions.clone();
         if let VersionSelector::Version(at) = self.state.resolve_plugin(plugin).wanted {
@@ -238,7 +239,7 @@ impl Write<'_> {
         versions
     }
 
-    fn plugin_publish(
+    fn store_newest_plugin_version(
         &mut self,
         name: &str,
         version: PluginVersion,
@@ -262,7 +263,7 @@ impl Write<'_> {
     }
 
     /// Removes a plugin and its KV key.
-    pub(super) fn plugin_remove(&mut self, name: &str) {
+    pub(super) fn remove_plugin(&mut self, name: &str) {
         let Some(plugin) = self.state.plugins.remove(name) else { return };
         self.mark_plugin_changed(name);
         self.state.plugin_indexes.extinction = self.index;

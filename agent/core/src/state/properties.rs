@@ -6,8 +6,8 @@
 //! - when a query's result changes, its index advances and a touched topic wakes its blocking queries;
 //! - a snapshot decodes to the original state, and corrupt input never causes a panic.
 //!
-//! A record family with its own commands checks those commands with [`check_no_change_is_missed`] and [`decode_corrupted`] in its
-//! own tests, as the plugin family does.
+//! If a record family has its own commands, its tests check those commands with [`check_no_change_is_missed`] and
+//! [`decode_corrupted`]. The plugin family is an example.
 
 use std::collections::BTreeMap;
 
@@ -256,7 +256,7 @@ pub fn decode_corrupted(command: Command, damage: &ByteCorruptions) {
 
 proptest! {
     #[test]
-    fn blocking_queries_miss_no_change_and_no_index_decreases(commands in prop::collection::vec(command(), 1..40)) {
+    fn every_change_is_visible_to_blocking_queries_and_no_index_ever_decreases(commands in prop::collection::vec(command(), 1..40)) {
         check_no_change_is_missed(commands, run_all_queries)?;
     }
 

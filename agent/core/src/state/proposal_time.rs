@@ -2,15 +2,15 @@
 //!
 //! A device without a real-time clock boots in 1970, and its clock is corrected later. Lock delays end at a replicated
 //! wall time, and a clock step must not change their length. While a lock delay is active, proposal timestamps
-//! therefore continue from the time before the step.
+//! therefore ignore the step and keep advancing from the last clock reading before the step.
 
 use std::time::Duration;
 
 use super::tables::UnixMs;
 use crate::Instant;
 
-/// The threshold between a clock adjustment and a clock step, in milliseconds. Timestamps follow a deviation up to this
-/// size immediately.
+/// The largest wall clock change that counts as an adjustment rather than a step, in milliseconds. Proposal timestamps
+/// adopt an adjustment immediately.
 const CLOCK_ADJUSTMENT_MS_MAX: u64 = 1_000;
 
 /// Wall time that does not jump while a lock delay is active.
@@ -21,8 +21,8 @@ pub struct ProposalTime {
 }
 
 impl ProposalTime {
-    /// Returns the timestamp for a proposal made at `now`, when the wall clock reads `wall_ms`. `matters` reports
-    /// whether a replicated deadline is still pending at a given time.
+    /// Returns the timestamp for a proposal made at `now`, when the wall clock reads `wall_ms`. The callback `matters`
+    /// returns whether a replicated deadline, such as the end of a lock delay, is still pending at a given time.
     pub fn timestamp(&mut self, now: Instant, wall_ms: UnixMs, matters: impl FnOnce(UnixMs) -> bool) -> UnixMs {
         let steady_ms = self.followed.map_or(wall_ms, |(at, then_ms)| {
             let passed: Duration = now.saturating_since(at);
@@ -47,7 +47,7 @@ mod tests {
     }
 
     #[test]
-    fn timestamps_ignore_a_wall_clock_jump_until_pending_deadlines_have_passed() {
+    fn a_wall_clock_jump_does_not_affect_timestamps_until_pending_deadlines_have_passed() {
         let until_ms = |end: UnixMs| move |now_ms: UnixMs| now_ms < end;
         for (before, after) in [(5_000, TODAY_MS), (TODAY_MS, 5_000)] {
             let mut time = ProposalTime::default();

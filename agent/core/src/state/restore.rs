@@ -1,8 +1,8 @@
 //! Replaces the state with a saved snapshot.
 //!
-//! The snapshot goes through the log in chunks, which are staged. The last chunk replaces all tables at once, at the
-//! same log index on every server. Every record counts as written at that index, so no index goes back and every
-//! blocking query returns. `merge` decides which parts of the running state survive.
+//! The snapshot is replicated through the Raft log in chunks, which each server stages. Applying the last chunk
+//! replaces all tables at once, at the same log index on every server. Every record counts as written at that index, so
+//! no index decreases and every blocking query returns. `merge` decides which parts of the running state survive.
 
 mod merge;
 
@@ -30,9 +30,9 @@ pub const SAVED_STATE_BYTES_MAX: u64 = (1 << 36) - 1;
 /// The maximum snapshot size that [`super::Command::Restore`] accepts, in bytes.
 pub const RESTORE_COMMAND_BYTES_MAX: u64 = 1 << 30;
 
-/// The number of staged chunks that are joined into one allocation. In the static binaries, the allocator returns an
-/// allocation of more than 16 MiB to the system as soon as it is freed (see `cross/binary`). A small allocation that
-/// another thread frees may stay resident, which would double the peak memory of a restore.
+/// The number of staged chunks that are joined into one allocation. This many chunks exceed 16 MiB. In the static
+/// binaries, the allocator returns such a large allocation to the system as soon as it is freed (see `cross/binary`). A
+/// small allocation may stay resident after another thread frees it, which would double the peak memory of a restore.
 const CHUNKS_PER_BLOCK: usize = 65;
 
 /// [`RESTORE_CHUNK_BYTES`] as a `usize`.
@@ -135,7 +135,7 @@ impl State {
         })
     }
 
-    /// Stages a chunk that a Raft snapshot holds for an unfinished restore.
+    /// Stages a chunk read from a Raft snapshot. Such chunks exist if the Raft snapshot was taken during a restore.
     pub(super) fn restore_staged_chunk(&mut self, piece: RestoreChunk, until_ms: UnixMs) {
         let RestoreChunk { id, size, bytes, .. } = piece;
         let begun = || Arc::new(PartialSnapshotUpload { id, size, until_ms, pieces: Vec::new() });

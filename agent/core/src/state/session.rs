@@ -1,8 +1,9 @@
 //! Sessions, the leases behind locks: their rules and queries.
 //!
-//! This module owns the tables `sessions` and `node_sessions`. `Write::session_end` handles every invalidation:
-//! destruction, expiration, removal of the node or a check, and a critical check. That method releases or deletes the
-//! session's keys, which cannot be acquired again during the lock delay.
+//! This module owns the tables `sessions` and `node_sessions`. A session is invalidated when it is destroyed or
+//! expires, when its node or one of its checks is removed, or when one of its checks becomes critical.
+//! `Write::session_end` handles all these cases. That method releases or deletes the session's keys, which cannot be
+//! acquired again during the lock delay.
 
 mod checks;
 
@@ -41,11 +42,12 @@ pub struct Session {
     pub name: String,
     /// The node that the session is bound to.
     pub node: NodeName,
-    /// Node checks that invalidate the session when critical. IDs from the deprecated field `Checks` appear twice.
+    /// The node checks that invalidate the session when they become critical. An ID that the client sent in the
+    /// deprecated `Checks` field appears twice in this list, unless that field listed only `serfHealth`.
     pub node_checks: Vec<CheckId>,
-    /// Service checks that invalidate the session when critical.
+    /// The service checks that invalidate the session when they become critical.
     pub service_checks: Vec<CheckId>,
-    /// How long the session's keys cannot be acquired after the session is invalidated.
+    /// The lock delay: after the session is invalidated, its keys cannot be acquired for this many milliseconds.
     pub lock_delay_ms: u64,
     /// The effect of invalidation on the session's keys.
     pub behavior: SessionBehavior,
@@ -120,15 +122,16 @@ impl Write<'_> {
         for id in session.node_checks.iter().chain(&session.service_checks) {
             match self.state.checks.get(&(node.clone(), id.clone())) {
                 None => return Err(Refusal::MissingCheck(id.clone())),
-                // A check that follows this session is about to pass.
-                Some(check) if self.state.check_follows_session(check, &session.name) => {}
+                // Accept a `session` check that tracks this session's name, even if it is critical: creating the
+                // session makes the check pass.
+                Some(check) if self.state.is_session_check_for_name(check, &session.name) => {}
                 Some(check) if check.status == Status::Critical => return Err(Refusal::CriticalCheck(id.clone())),
                 Some(_) => {}
             }
         }
         let session = Session { create_index: self.index, modify_index: self.index, ..session.clone() };
         self.mark_session_changed(&session.id);
-        self.pass_session_checks(&node, &session);
+        self.mark_session_checks_passing(&node, &session);
         self.state.node_sessions.insert((node, session.id.clone()), ());
         self.state.sessions.insert(session.id.clone(), Arc::new(session));
         Ok(())
@@ -136,12 +139,13 @@ impl Write<'_> {
 
     /// Invalidates a session and revokes its locks. Does nothing if the session does not exist.
     pub fn session_end(&mut self, id: &str) {
-        // A session check that fails ends further sessions. Clients control the length of that chain, so do not recurse.
+        // Ending a session can make a `session` check critical, which in turn ends the sessions bound to that check.
+        // Use a loop instead of recursion, because clients control the length of this chain.
         let mut ending = vec![id.to_owned()];
         while let Some(id) = ending.pop() {
             let Some(session) = self.session_remove(&id) else { continue };
             let node = fold_case(&session.node);
-            for check in self.fail_session_checks(&node, &session) {
+            for check in self.mark_session_checks_critical(&node, &session) {
                 ending.extend(self.sessions_bound_to_check(&node, &check));
             }
         }

@@ -18,7 +18,7 @@ pub(crate) const RECORD_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// A generous allowance for the memory of a record beyond its stored size: its struct, allocations and index entries.
 const RECORD_OVERHEAD_BYTES: u64 = 512;
 
-const DATA_KIND: &str = "snapshot";
+const DECODE_ERROR_LABEL: &str = "snapshot";
 
 /// Encodes `state` in memory.
 pub fn encode(state: &State) -> Vec<u8> {
@@ -113,15 +113,19 @@ pub(super) fn read_records(
     mut each: impl FnMut(Record) -> Result<(), RecordError>,
 ) -> Result<u64, DecodeError> {
     let mut version = [0];
-    from.read_exact(&mut version).map_err(|_| DecodeError::Empty { what: DATA_KIND })?;
+    from.read_exact(&mut version).map_err(|_| DecodeError::Empty { what: DECODE_ERROR_LABEL })?;
     if version[0] != SNAPSHOT_VERSION {
-        return Err(DecodeError::UnknownVersion { what: DATA_KIND, found: version[0], known: SNAPSHOT_VERSION });
+        return Err(DecodeError::UnknownVersion {
+            what: DECODE_ERROR_LABEL,
+            found: version[0],
+            known: SNAPSHOT_VERSION,
+        });
     }
     let mut frame = Vec::new();
     let mut count: u64 = 0;
     loop {
         read_frame(from, &mut frame)?;
-        match from_postcard(DATA_KIND, &frame)? {
+        match from_postcard(DECODE_ERROR_LABEL, &frame)? {
             Record::End { records } if records == count => return Ok(count),
             Record::End { records } => {
                 return Err(malformed_snapshot_error(format!("found {count} records, expected {records}")));
@@ -140,7 +144,7 @@ fn read_frame(from: &mut impl Read, frame: &mut Vec<u8>) -> Result<(), DecodeErr
         return Err(malformed_snapshot_error(format!("a record has {length} bytes; the limit is {RECORD_BYTES_MAX}")));
     }
     frame.clear();
-    // Grow the buffer as data arrives, so that a bogus length allocates nothing.
+    // Grow the buffer only as data arrives, so that a corrupt length prefix cannot cause a large allocation.
     from.by_ref()
         .take(length as u64)
         .read_to_end(frame)
@@ -149,7 +153,7 @@ fn read_frame(from: &mut impl Read, frame: &mut Vec<u8>) -> Result<(), DecodeErr
 }
 
 fn malformed_snapshot_error(why: String) -> DecodeError {
-    DecodeError::Malformed { what: DATA_KIND, why }
+    DecodeError::Malformed { what: DECODE_ERROR_LABEL, why }
 }
 
 #[cfg(test)]
@@ -191,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_record_is_detected() {
+    fn decoding_a_snapshot_fails_if_a_record_is_missing() {
         let mut bytes = vec![SNAPSHOT_VERSION];
         write_record(&Record::End { records: 1 }, &mut Vec::new(), &mut bytes).unwrap();
         assert_eq!(decode(&bytes), Err(malformed_snapshot_error("found 0 records, expected 1".to_string())));

@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn a_proposal_round_trips() {
+    fn a_proposal_is_unchanged_after_encoding_and_decoding() {
         assert_eq!(Proposal::decode(&proposal().encode()), Ok(proposal()));
     }
 

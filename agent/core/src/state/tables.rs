@@ -35,7 +35,7 @@ pub fn fold_case(name: &str) -> String {
     name.to_ascii_lowercase()
 }
 
-/// The indexes of the last change to each table, and of deletions.
+/// The index of the last change to each table, and the indexes of the most recent deletions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TableIndexes {
     /// The last change to any node.

@@ -6,7 +6,7 @@ use super::{apply, invariants};
 use crate::history::History;
 use crate::watch::Topic;
 
-/// A state with the index and the wall time of its next command.
+/// A state under test, together with the log index and the wall time used to apply commands to it.
 #[derive(Clone, Debug)]
 pub struct StateHarness {
     pub state: State,

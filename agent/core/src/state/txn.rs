@@ -259,8 +259,8 @@ impl Write<'_> {
         let name = fold_case(&node.name);
         let what = format!("node {:?}", node.name);
         let at = self.state.nodes.get(&name).map(|existing| existing.modify_index);
-        if !check_verb_index(verb, &what, at, node.modify_index)? {
-            self.node_remove(&name);
+        if !check_cas_and_keeps_record(verb, &what, at, node.modify_index)? {
+            self.remove_node(&name);
             return Ok(None);
         }
         if verb == CatalogVerb::Get {
@@ -269,7 +269,7 @@ impl Write<'_> {
             let found = wanted.and_then(|name| self.state.nodes.get(&name).cloned());
             return found.map(Some).ok_or_else(|| format!("{what} doesn't exist"));
         }
-        self.node_put(node).map_err(refusal_message)?;
+        self.put_node(node).map_err(refusal_message)?;
         Ok(self.state.nodes.get(&name).cloned())
     }
 
@@ -278,12 +278,12 @@ impl Write<'_> {
         let key = (fold_case(&service.node), id.clone());
         let what = format!("service {id:?} on node {:?}", service.node);
         let at = self.state.services.get(&key).map(|existing| existing.modify_index);
-        if !check_verb_index(verb, &what, at, service.modify_index)? {
-            self.service_remove(&key.0, id);
+        if !check_cas_and_keeps_record(verb, &what, at, service.modify_index)? {
+            self.remove_service(&key.0, id);
             return Ok(None);
         }
         if verb != CatalogVerb::Get {
-            self.service_put(service).map_err(refusal_message)?;
+            self.put_service(service).map_err(refusal_message)?;
         }
         self.state.services.get(&key).cloned().map(Some).ok_or_else(|| format!("{what} doesn't exist"))
     }
@@ -293,20 +293,20 @@ impl Write<'_> {
         let key = (fold_case(&check.node), id.clone());
         let what = format!("check {id:?} on node {:?}", check.node);
         let at = self.state.checks.get(&key).map(|existing| existing.modify_index);
-        if !check_verb_index(verb, &what, at, check.modify_index)? {
-            self.check_remove(&key.0, id);
+        if !check_cas_and_keeps_record(verb, &what, at, check.modify_index)? {
+            self.remove_check(&key.0, id);
             return Ok(None);
         }
         if verb != CatalogVerb::Get {
-            self.check_put(check).map_err(refusal_message)?;
+            self.put_check(check).map_err(refusal_message)?;
         }
         self.state.checks.get(&key).cloned().map(Some).ok_or_else(|| format!("{what} doesn't exist"))
     }
 }
 
-/// For a CAS verb, checks that `wanted` matches `at`, the record's modify index (`None` for a missing record). Returns
-/// `false` if the verb deletes the record, and `true` otherwise.
-fn check_verb_index(verb: CatalogVerb, what: &str, at: Option<Index>, wanted: Index) -> Result<bool, String> {
+/// Checks the precondition of a CAS verb: `wanted` must match `at`, which is the record's modify index or `None` for a
+/// missing record. On success, returns `false` if the verb deletes the record, and `true` otherwise.
+fn check_cas_and_keeps_record(verb: CatalogVerb, what: &str, at: Option<Index>, wanted: Index) -> Result<bool, String> {
     match verb {
         CatalogVerb::Get | CatalogVerb::Set => Ok(true),
         CatalogVerb::Cas if at.unwrap_or(0) == wanted => Ok(true),

@@ -1,8 +1,8 @@
 //! The context for applying one command: the state and the topics touched so far.
 //!
 //! The rules in [`super::kv`], [`super::catalog`], [`super::session`] and [`super::txn`] are methods of [`Write`].
-//! Every change to a record goes through a `mark_` function of its family, so that indexes and topics are always
-//! updated together.
+//! Every change to a record goes through a `mark_` function for that kind of record, so that indexes and topics are
+//! always updated together.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +20,7 @@ pub(super) struct Write<'a> {
     pub now_ms: UnixMs,
     /// The topics touched so far.
     pub touched: BTreeSet<Topic>,
-    /// The checks that were added, removed or changed status.
+    /// The check transitions so far. A transition is the addition, removal or status change of a check.
     pub turns: Vec<Transition>,
 }
 

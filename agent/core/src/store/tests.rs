@@ -76,9 +76,9 @@ fn a_dropped_watch_is_deregistered() {
 }
 
 /// A waker that unparks a thread.
-struct Unpark(std::thread::Thread);
+struct UnparkWaker(std::thread::Thread);
 
-impl Wake for Unpark {
+impl Wake for UnparkWaker {
     fn wake(self: Arc<Self>) {
         self.0.unpark();
     }
@@ -86,7 +86,7 @@ impl Wake for Unpark {
 
 /// Runs the loop of a blocking query until the state has reached index `last`.
 fn block_until_index(store: &Store, last: u64, wakes: &AtomicUsize) {
-    let waker = Waker::from(Arc::new(Unpark(std::thread::current())));
+    let waker = Waker::from(Arc::new(UnparkWaker(std::thread::current())));
     let mut watch = store.watch(&[kv_key_topic("a")]);
     while store.snapshot().index < last {
         while !poll(&mut watch, &waker) {
@@ -97,7 +97,7 @@ fn block_until_index(store: &Store, last: u64, wakes: &AtomicUsize) {
 }
 
 #[test]
-fn no_reader_misses_the_last_change() {
+fn every_concurrent_watcher_sees_the_final_state() {
     const LAST: u64 = 2_000;
     let store = Store::new(State::default());
     let wakes = AtomicUsize::new(0);

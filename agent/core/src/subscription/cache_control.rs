@@ -14,8 +14,8 @@ pub struct CacheControl {
 }
 
 impl CacheControl {
-    /// Parses directives that are separated by commas or spaces, and ignores unknown ones. Returns `None` if a number of
-    /// seconds is invalid.
+    /// Parses directives that are separated by commas or spaces, and ignores unknown ones. Returns `None` if a number
+    /// of seconds is invalid.
     pub fn parse(header: &str) -> Option<CacheControl> {
         let mut control = CacheControl::default();
         for directive in header.to_ascii_lowercase().split([',', ' ', '\t']) {
@@ -37,7 +37,7 @@ impl CacheControl {
     }
 
     /// Whether a cached response of this age may serve as a fallback when the request to the servers fails.
-    pub fn allows_after_error(&self, age: Duration) -> bool {
+    pub fn allows_stale_on_error(&self, age: Duration) -> bool {
         self.stale_if_error.is_some_and(|limit| age <= limit.min(CACHE_TTL))
     }
 }

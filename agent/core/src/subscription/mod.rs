@@ -33,7 +33,8 @@ pub const NAME_BYTES_MAX: usize = 256;
 pub enum Subject {
     /// The instances of a service, by its case-folded name.
     Service(ServiceName),
-    /// The proxies and native instances of a mesh service. The name is not case-folded, because ACLs apply to it.
+    /// The proxies and Connect-native instances of a mesh service. The service name is not case-folded, because ACL
+    /// rules are matched against that name.
     Connect(ServiceName),
 }
 
@@ -99,13 +100,13 @@ pub enum Base {
         /// The instances that no longer exist.
         removed: Vec<InstanceKey>,
     },
-    /// The instances that have not changed since the subscriber's version. Used if the server does not have that
-    /// version.
+    /// The instances that have not changed since the version in the subscriber's cursor. The server sends this variant
+    /// if it does not have that version.
     Resume {
         /// The unchanged instances; `None` for all.
         unchanged: Option<Vec<InstanceKey>>,
-        /// The digest of the resulting view. A mismatch means that the cursor refers to changes that the servers have
-        /// lost.
+        /// The digest of the resulting view. If the subscriber computes a different digest, its cursor refers to
+        /// changes that the servers have lost.
         digest: Digest,
     },
 }

@@ -37,8 +37,8 @@ pub struct Version {
     pub topics: Vec<Topic>,
     /// Whether a change to an instance of another service can advance the index without signaling `topics`.
     pub has_shared_index: bool,
-    /// The instances, by the service name under which they are registered. The proxies of one service can have several
-    /// names.
+    /// The instances, keyed by their registered service name. The map can have several keys, because the proxies of one
+    /// service can be registered under different names.
     instances: BTreeMap<ServiceName, NodeTable<HealthInstance>>,
 }
 
@@ -68,7 +68,7 @@ impl Version {
 #[derive(Debug)]
 struct History {
     latest: Arc<Version>,
-    /// The indexes of the catalog and the config entries when `latest` was last compared with the state.
+    /// The values that the catalog and config entry indexes had when `latest` was last compared with the state.
     checked: [Index; 4],
     /// The replaced versions, oldest first, each with the time when it was replaced.
     earlier: VecDeque<(Instant, Arc<Version>)>,
@@ -129,8 +129,8 @@ impl Publisher {
         }
     }
 
-    /// Whether a poll continues a subscription at this server with the same permissions. Any other poll returns without
-    /// blocking.
+    /// Whether a poll continues a subscription at this server with the same permissions. If it does not, the server
+    /// must respond without blocking.
     pub fn is_continued_subscription(&self, poll: &Poll, token: Option<&ResolvedToken>) -> bool {
         let permissions = token.map(|token| token.mark);
         poll.cursor.as_ref().is_some_and(|cursor| cursor.publisher == self.id && cursor.permissions == permissions)
@@ -161,7 +161,7 @@ impl Publisher {
         });
     }
 
-    /// Evicts all versions. Subscribers then resume as they would at another server.
+    /// Evicts all versions. Subscribers then resume as if they had switched to another server.
     pub fn clear(&mut self) {
         self.subjects.clear();
     }
@@ -177,7 +177,7 @@ pub struct Plan {
     publisher: u64,
     subject: Subject,
     cursor: Option<Cursor>,
-    /// The version at the cursor.
+    /// The version that the subscriber's cursor refers to, if the publisher still has it.
     known: Option<Arc<Version>>,
     latest: Arc<Version>,
     state: Arc<State>,

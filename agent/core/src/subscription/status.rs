@@ -1,15 +1,16 @@
 //! Decides which requests a view may answer.
 //!
 //! A view answers blocking queries only while its subscription works. Otherwise the queries are forwarded, so errors
-//! and stale responses are the same as on an agent without views. `?cached` also accepts an outdated view.
+//! and stale responses are the same as on an agent without views. A request with `?cached` may also be answered from an
+//! outdated view.
 
 use std::time::Duration;
 
 use crate::Instant;
 use crate::state::tables::Index;
 
-/// The maximum time to detect that a server has frozen, at which point the RPC connection fails. A view may miss
-/// changes for this long.
+/// The maximum time that it takes to detect a frozen server. The RPC connection fails when the freeze is detected, so a
+/// view may miss changes for this long.
 const FROZEN_SERVER_DETECTION_TIME: Duration = Duration::from_secs(15);
 
 /// The state of a subscription.
@@ -45,7 +46,7 @@ pub struct Query {
     pub accepts_outdated: bool,
     /// Whether the request's wait time is over.
     pub is_due: bool,
-    /// Whether the request has waited long enough for the subscription to connect.
+    /// Whether the request has already waited the maximum time for the subscription to connect.
     pub is_impatient: bool,
 }
 
@@ -71,7 +72,8 @@ impl Status {
         *self = Status { link: SubscriptionState::Live, confirmed: now };
     }
 
-    /// Records a failed poll. The first failure is usually just a change of server.
+    /// Records a failed poll. A live subscription moves to `Connecting` rather than `Down` on its first failure,
+    /// because the cause is usually just a change of server.
     pub fn record_failed_poll(&mut self, now: Instant) {
         if self.link == SubscriptionState::Live {
             let undetected = Instant::from_start(now.since_start().saturating_sub(FROZEN_SERVER_DETECTION_TIME));

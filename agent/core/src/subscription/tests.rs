@@ -66,7 +66,7 @@ struct Subscriber {
 }
 
 impl Subscriber {
-    fn of_web() -> Subscriber {
+    fn for_web_service() -> Subscriber {
         Subscriber { subject: Subject::Service("web".to_owned()), view: None }
     }
 
@@ -79,8 +79,8 @@ impl Subscriber {
     fn poll(&mut self, publisher: &mut Publisher, state: &State, token: &Token) -> Update {
         let mut update = self.fetch(publisher, state, token);
         let view = match View::with_update_applied(self.view.as_ref(), &self.subject, update.clone(), usize::MAX) {
-            // A terminating gateway can become one of the subject's instances without any change to its node. The
-            // subscriber then needs a snapshot.
+            // A terminating gateway can become one of the subject's instances without any change to the gateway's node.
+            // The subscriber then needs a snapshot.
             Err(UpdateError::Diverged)
                 if state
                     .instances
@@ -175,7 +175,7 @@ fn state_with_instances(count: usize) -> StateHarness {
 #[test]
 fn an_update_contains_only_the_changed_instances_even_after_a_switch_of_servers() {
     let (mut trial, mut publisher, mut subscriber) =
-        (state_with_instances(50), Publisher::new(1), Subscriber::of_web());
+        (state_with_instances(50), Publisher::new(1), Subscriber::for_web_service());
     assert_eq!(subscriber.poll(&mut publisher, &trial.state, &None).instances.len(), 50);
     for status in [Status::Warning, Status::Critical] {
         register_web_with_status(&mut trial, "n7", status);
@@ -191,8 +191,9 @@ fn an_update_contains_only_the_changed_instances_even_after_a_switch_of_servers(
 }
 
 #[test]
-fn an_update_does_not_reveal_an_instance_that_acls_hide() {
-    let (mut trial, mut publisher, mut subscriber) = (state_with_instances(3), Publisher::new(1), Subscriber::of_web());
+fn an_update_does_not_reveal_an_instance_that_the_token_cannot_read() {
+    let (mut trial, mut publisher, mut subscriber) =
+        (state_with_instances(3), Publisher::new(1), Subscriber::for_web_service());
     let token = token_reading_all_except(Kind::Node, "n1");
     assert!(subscriber.poll(&mut publisher, &trial.state, &token).cursor.is_filtered);
     trial.deregister("n1", None, None);
@@ -201,9 +202,9 @@ fn an_update_does_not_reveal_an_instance_that_acls_hide() {
 }
 
 #[test]
-fn a_subscriber_detects_that_its_view_has_diverged_from_the_servers() {
+fn a_subscriber_detects_when_its_view_diverges_from_the_state_of_the_servers() {
     let (mut lost, mut other, mut subscriber) =
-        (state_with_instances(2), state_with_instances(2), Subscriber::of_web());
+        (state_with_instances(2), state_with_instances(2), Subscriber::for_web_service());
     register_web_with_status(&mut lost, "n0", Status::Warning);
     subscriber.poll(&mut Publisher::new(1), &lost.state, &None);
     assert_eq!(subscriber.fetch(&mut Publisher::new(2), &other.state, &None).base, Base::Empty);
@@ -216,7 +217,7 @@ fn a_subscriber_detects_that_its_view_has_diverged_from_the_servers() {
 
 #[test]
 fn an_oversized_update_or_an_update_for_another_service_is_rejected() {
-    let subscriber = Subscriber::of_web();
+    let subscriber = Subscriber::for_web_service();
     let update = subscriber.fetch(&mut Publisher::new(1), &state_with_instances(10).state, &None);
     let error =
         |subject: &Subject, bytes_max| View::with_update_applied(None, subject, update.clone(), bytes_max).err();
@@ -226,7 +227,8 @@ fn an_oversized_update_or_an_update_for_another_service_is_rejected() {
 
 #[test]
 fn the_publisher_remembers_a_limited_number_of_versions_and_services() {
-    let (mut trial, mut publisher, mut subscriber) = (state_with_instances(1), Publisher::new(1), Subscriber::of_web());
+    let (mut trial, mut publisher, mut subscriber) =
+        (state_with_instances(1), Publisher::new(1), Subscriber::for_web_service());
     subscriber.poll(&mut publisher, &trial.state, &None);
     for number in 0..=VERSIONS_MAX {
         register_web_with_status(&mut trial, "n0", [Status::Critical, Status::Passing][number % 2]);
@@ -268,7 +270,7 @@ fn a_view_serves_only_cached_queries_while_its_subscription_is_down() {
 fn cache_control_limits_the_age_of_a_cached_response() {
     let at_65_s = |header| {
         let (control, age) = (CacheControl::parse(header)?, Duration::from_secs(65));
-        Some((control.is_fresh(age), control.allows_after_error(age)))
+        Some((control.is_fresh(age), control.allows_stale_on_error(age)))
     };
     assert_eq!(at_65_s("no-transform"), Some((true, false)));
     assert_eq!(at_65_s("Max-Age=100"), Some((true, false)));

@@ -1,7 +1,7 @@
 //! A subscriber's copy of the instances of one subject.
 //!
-//! The copy is a [`State`] that holds only these instances, so the queries of a server run on the copy unchanged.
-//! Updates may come from a site, which is not trusted, so they are validated and limited in size.
+//! The copy is a [`State`] that holds only these instances, so the same query code works on a server's state and on the
+//! copy. Updates may come from a site, which is not trusted, so they are validated and limited in size.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -25,7 +25,7 @@ const MAP_ENTRY_OVERHEAD_BYTES_ESTIMATE: usize = 96;
 /// Why an update was not applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum UpdateError {
-    /// The view needs a snapshot.
+    /// The update does not match the view's contents, so the subscriber needs a snapshot.
     #[error("the update does not continue this view")]
     Diverged,
     /// The records contradict each other or the subject.
@@ -104,8 +104,9 @@ impl View {
                 return Err(UpdateError::TooLarge);
             }
         }
-        // Advance these indexes, because caches of encoded responses compare them to detect changes. A query for a
-        // service that has no index of its own returns `service_extinction`.
+        // Advance these indexes, because caches of encoded responses compare them to detect changes.
+        // `service_extinction` is included because a query returns that index for a service that has no index of its
+        // own.
         let state = Arc::make_mut(&mut view.state);
         (state.indexes.service_extinction, state.indexes.services, state.index) = (index, index, index);
         match base {
@@ -172,7 +173,7 @@ impl View {
         self.host_names += usize::from(entry.has_host_name);
         let current: BTreeSet<&str> = checks.iter().map(|check| check.id.as_str()).collect();
         self.drop_checks(&key.0, |old| check_applies_to_service(old, &key.1) && !current.contains(old.id.as_str()));
-        // An equal record is not stored again, so that its encoded form stays reusable.
+        // Store a record only if it has changed, so that the encoded form of an unchanged record can be reused.
         if self.state.nodes.get(&key.0) != Some(&node) {
             Arc::make_mut(&mut self.state).store_node(node);
         }

@@ -1,8 +1,8 @@
 //! The names and last responses of remote datacenters, and the schedule for writing them to disk.
 //!
-//! Devices have flash storage, so writes are rate-limited. A new or changed response is written soon. A response that
-//! keeps changing is written hourly. An unchanged response causes no write before shutdown, so its age is overstated
-//! after a power cut. Queries and tokens are stored only as digests.
+//! Disk writes are rate-limited, because devices have flash storage. A new or changed response is written soon. A
+//! response that keeps changing is written hourly. Receiving an unchanged response causes no write until shutdown, so
+//! after a power cut that response appears older than it is. Queries and tokens are stored only as digests.
 
 mod schedule;
 
@@ -27,7 +27,7 @@ const NAME_BYTES_MAX: usize = 255;
 
 /// The maximum plausible downtime of the agent, in milliseconds. A longer apparent downtime means that the wall clock
 /// is wrong.
-const DOWNTIME_MAX_MS: u64 = 2 * 365 * 24 * 3600 * 1000;
+const PLAUSIBLE_DOWNTIME_MAX_MS: u64 = 2 * 365 * 24 * 3600 * 1000;
 
 /// A reading of the monotonic clock and the wall clock.
 #[derive(Clone, Copy, Debug)]
@@ -89,7 +89,8 @@ struct Entry {
     value: CacheValue,
     /// The age of the response when it was saved to disk; zero if this process received the response.
     saved_age_ms: u64,
-    /// The wall time when the response was received. Set on saving, if the clock is plausible.
+    /// The wall time when the response was received. This field is set when the cache is saved, if the wall clock is
+    /// plausible.
     received_ms: Option<UnixMs>,
     /// When a response with different content last replaced the cached response for this key.
     #[serde(skip)]
@@ -103,7 +104,7 @@ impl Entry {
         let held = Duration::from_millis(self.saved_age_ms) + now.instant.saturating_since(since);
         let held_ms = u64::try_from(held.as_millis()).unwrap_or(u64::MAX);
         let by_wall = self.received_ms.map_or(0, |received_ms| now.wall_ms.saturating_sub(received_ms));
-        if (held_ms..held_ms.saturating_add(DOWNTIME_MAX_MS)).contains(&by_wall) { by_wall } else { held_ms }
+        if (held_ms..held_ms.saturating_add(PLAUSIBLE_DOWNTIME_MAX_MS)).contains(&by_wall) { by_wall } else { held_ms }
     }
 }
 
@@ -149,8 +150,8 @@ impl RemoteCache {
             Some(_) => _ = self.remove_datacenter(now, name),
             None => {}
         }
-        // Sites get a lower limit, which leaves capacity for WAN pool datacenters. Site names are also stored in the
-        // site registry.
+        // Sites have a lower name limit, which leaves capacity for WAN pool datacenters. A new site name triggers no
+        // disk write until shutdown, because the site registry also stores the name.
         let (limit, urgency) = match relation {
             DatacenterLinkKind::Pool => (DATACENTER_NAMES_MAX, Urgency::Required),
             DatacenterLinkKind::Fleet => (DATACENTER_NAMES_MAX / 2, Urgency::Shutdown),
@@ -193,7 +194,8 @@ impl RemoteCache {
 
     /// Evicts all responses, to free memory.
     pub fn clear(&mut self, now: Instant) {
-        // Remove the responses from the file too. A later eviction searches only memory, and would leave them on disk.
+        // Remove the responses from the cache file too. Evictions search only the responses in memory, so a later
+        // eviction could not remove responses that exist only on disk.
         self.evict_by_suffix(now, &[]);
     }
 

@@ -1,7 +1,8 @@
 //! Decides which servers to open WAN connections to.
 //!
 //! There are three kinds of targets: each configured address, a second server in that address's datacenter, and each
-//! local server whose name sorts after this server's name. The caller dials and reports the outcome of each attempt.
+//! local server whose name sorts after this server's name. The caller dials the targets and reports the outcome of each
+//! attempt.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -32,7 +33,7 @@ pub struct Target {
 pub enum DialReason {
     /// `retry_join_wan`: retried for as long as the agent runs.
     Configured,
-    /// `join -wan`: retried only if the first attempt succeeds.
+    /// `join -wan`: the address is kept for redialing only if the first attempt succeeds.
     Operator,
     /// A member of the LAN or WAN pool: retried for as long as the member is alive.
     Members,
@@ -107,7 +108,8 @@ impl DialSchedule {
 
     fn insert(&mut self, target: Target, origin: DialReason) {
         let phase = Phase::Waiting(Instant::START);
-        // An operator waits for the result of `join -wan`, so such an attempt is never suspended.
+        // For `join -wan`, an operator is waiting for the result. Ignore the invitation's datacenter in that case, so
+        // that the attempt is made even if the datacenter is excluded.
         let inviter = target.invitation.as_ref().filter(|_| origin != DialReason::Operator);
         let datacenter = inviter.map(|invitation| invitation.datacenter.clone());
         match self.entries.iter_mut().find(|entry| entry.target.address == target.address) {
@@ -148,7 +150,8 @@ impl DialSchedule {
         }
     }
 
-    /// Returns a standby target in each datacenter that this server has dialed, in case the first server there fails.
+    /// Returns a second server to dial in each datacenter that this server has dialed, as a standby in case the first
+    /// server fails.
     fn standby_targets(&self, remote: &BTreeMap<String, Server>) -> Vec<Target> {
         let is_target = |(address, server): &(&String, &Server)| {
             let matches =
@@ -206,7 +209,8 @@ impl DialSchedule {
             if entry.datacenter.as_deref().is_some_and(is_excluded) {
                 (entry.phase, entry.last_error) = (Phase::Suspended, None);
             } else if entry.server.as_ref().is_some_and(|server| connected.contains(server)) {
-                // The other side may have opened the connection.
+                // Mark the target as connected even without dialing, because the remote server may have opened the
+                // connection.
                 (entry.phase, entry.last_error, entry.backoff) = (Phase::Connected, None, RedialBackoff::default());
             } else if entry.phase == Phase::Connected {
                 entry.lost_at = Some(now);

@@ -5,11 +5,12 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-/// The maximum number of hops in a route. The longest route goes through another local server, a hub server and a
-/// second hub server to the destination.
+/// The maximum number of hops in a route. The longest route has these hops: another local server, a hub server, a
+/// second hub server, and the destination.
 pub const ROUTE_HOPS_MAX: usize = 4;
 
-/// Added to each hop's round-trip time, in microseconds, so that the shorter of two equally fast routes wins.
+/// A cost added to each hop's round-trip time, in microseconds. If two routes are equally fast, the route with fewer
+/// hops therefore wins.
 const HOP_COST_US: u64 = 1_000;
 
 /// The maximum number of servers, in the directory and in one notice.
@@ -20,7 +21,7 @@ const SERVERS_MAX: usize = 4_096;
 pub struct ConnectionListNotice {
     /// The server's name.
     pub of: Arc<str>,
-    /// The version of the notice. A server's notice with the highest version wins.
+    /// The version of the notice. Among the notices from one server, the notice with the highest version wins.
     pub version: u64,
     /// The connected servers, each with its round-trip time in microseconds.
     pub links: BTreeMap<Arc<str>, u32>,
@@ -71,7 +72,8 @@ impl Directory {
         let ConnectionListNotice { of, version, links } = notice;
         let Some(slot) = self.find_or_assign_slot(&of).filter(|_| links.len() <= SERVERS_MAX) else { return false };
         let known = &self.servers[slot as usize];
-        // Release 0.6 empties the notice of a failed server without changing the notice's version.
+        // At equal versions, prefer a notice that has connections. Release 0.6 empties the notice of a failed server
+        // without changing the notice's version.
         if (version, !links.is_empty()) <= (known.version, !known.links.is_empty()) {
             return false;
         }
@@ -105,8 +107,8 @@ impl Directory {
         })
     }
 
-    /// Returns the connections of `from` that `me` can use. If `from` is `me`, these are all its connections. If `from`
-    /// is a relay, they are the connections that both ends report.
+    /// Returns those connections of the server `from` that routes starting at `me` can use. If `from` is `me`, all of
+    /// its connections are usable. If `from` is a relay, a connection is usable only if both ends report it.
     fn usable_links(&self, me: Slot, from: Slot, relays: &BTreeSet<&str>) -> impl Iterator<Item = (Slot, u32)> {
         let server = &self.servers[from as usize];
         let is_relay = relays.contains(&*server.name);
@@ -195,7 +197,7 @@ mod tests {
         assert_eq!(route(&directory, "b2 a1 a2").as_deref(), Some("b2 a1 a2 c1"));
         assert_eq!(route(&directory, "b2 a1").as_deref(), Some("b2 a1 c1"));
         assert_eq!(route(&directory, "b2 a2"), None);
-        // Only one end reports that the connection is closed.
+        // Only `c1` reports that its connection to `a1` is closed, which is enough to remove the route.
         assert!(directory.store_notice(notice("c1", 2, &[("a2", 50)])));
         assert!(!directory.store_notice(notice("c1", 1, &[("a1", 200), ("a2", 50)])), "the notice is older");
         assert_eq!(route(&directory, "b2 a1"), None);

@@ -1,8 +1,8 @@
 //! Decides which updates a server sends to its neighbors: the servers that it has connections to.
 //!
-//! Connections are reliable, so an update crosses each connection once. Gossip to random members would send every
-//! update through a hub many times. An update that waits for the next batch is replaced by a newer update about the
-//! same server.
+//! Connections are reliable, so an update crosses each connection once. In contrast, gossip to random members would
+//! send every update through a hub many times. While an update is queued for the next batch, a newer update about the
+//! same server replaces it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,8 +12,8 @@ use super::member::Revision;
 use super::{Exchange, Server};
 use crate::Instant;
 
-/// How long sent updates are replayed to new neighbors. The replay is needed because the state exchanged in the
-/// handshake may be outdated by this much.
+/// How long an update is replayed to new neighbors after it was first sent. The replay is needed because the state
+/// exchanged in a new neighbor's handshake may be out of date by up to this duration.
 const REPLAY_WINDOW: Duration = Duration::from_secs(10);
 
 type Name = Arc<str>;
@@ -22,7 +22,7 @@ type Name = Arc<str>;
 #[derive(Debug)]
 struct Update<V> {
     version: V,
-    /// The server that sent the update, and so does not need to receive it.
+    /// The server that sent the update. The update need not be sent back to that server.
     source: Option<Name>,
     /// The time of the batch that contained the update.
     sent: Option<Instant>,
@@ -46,7 +46,7 @@ impl<V: Ord> Updates<V> {
     }
 
     /// Compares the current items with the last batch. Returns the items that are new, or that were first sent within
-    /// `REPLAY_WINDOW`. Each item comes with its source and a flag that marks it as new.
+    /// `REPLAY_WINDOW`. Each item comes with its source and a flag that says whether the item is new.
     fn record_batch_and_list_recent<'a, T>(
         &mut self,
         now: Instant,
@@ -74,7 +74,7 @@ impl<V: Ord> Updates<V> {
 pub(super) struct Flood {
     members: Updates<Revision>,
     notices: Updates<u64>,
-    /// The neighbors of the last batch, each with its generation.
+    /// The neighbors at the time of the last batch, each with its generation.
     neighbors: BTreeMap<Name, u64>,
 }
 
@@ -106,14 +106,14 @@ impl Flood {
         let updates_for = |server: Server| {
             let replays = previous.get(&server.name) != Some(&server.life);
             let (members, notices) =
-                (updates_missing_at(&members, &server, replays), updates_missing_at(&notices, &server, replays));
+                (updates_to_send(&members, &server, replays), updates_to_send(&notices, &server, replays));
             (server, Exchange { members, notices })
         };
         neighbors.into_iter().map(updates_for).filter(|(_, updates)| !updates.is_empty()).collect()
     }
 }
 
-fn updates_missing_at<T: Clone>(recent: &[(&T, Option<Name>, bool)], to: &Server, replays: bool) -> Vec<T> {
+fn updates_to_send<T: Clone>(recent: &[(&T, Option<Name>, bool)], to: &Server, replays: bool) -> Vec<T> {
     let missing = recent.iter().filter(|(_, source, is_new)| (replays || *is_new) && source.as_ref() != Some(&to.name));
     missing.map(|(item, ..)| T::clone(item)).collect()
 }

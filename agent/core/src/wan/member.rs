@@ -7,10 +7,11 @@ use std::sync::Arc;
 use foca::{Identity, Incarnation, Member, State};
 use serde::{Deserialize, Serialize};
 
-/// The tag of a tombstone that is omitted from member lists. Version 0.6 lists such a server as left.
+/// The tag that marks a tombstone as pruned, so that member lists omit the server. Version 0.6 still lists a pruned
+/// server, with the status "left".
 const PRUNED_TAG: &str = "pruned";
 
-/// A server of any datacenter. Its fields change only together with `life`.
+/// A server of any datacenter. Whenever one of its fields changes, `life` changes too.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Server {
     /// The node name and the datacenter: `n1.dc1`.

@@ -89,8 +89,8 @@ fn take_u16(bytes: &mut &[u8]) -> Option<usize> {
     Some(u16::from_be_bytes(*number).into())
 }
 
-/// Encodes updates in as many gossip messages as they need. An update that is too large for one message is left to the
-/// state sync.
+/// Encodes updates, splitting them across as many gossip messages as necessary. An update that is too large for one
+/// message is skipped; the state sync delivers it instead.
 pub(super) fn encode_gossip(header: &Header<Server>, updates: &Exchange) -> Vec<Vec<u8>> {
     let header = to_bytes(header);
     let capacity = MESSAGE_BYTES_MAX.saturating_sub(header.len() + size_of::<u16>());

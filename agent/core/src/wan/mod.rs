@@ -1,4 +1,5 @@
-//! WAN federation rules: membership, connections and routes between the servers of equal datacenters.
+//! WAN federation rules: membership, connections and routes between the servers of datacenters that are federated as
+//! equals.
 //!
 //! ```text
 //! member.rs     a server's identity, and the order of updates about it
@@ -11,8 +12,8 @@
 //! cache.rs      responses of remote datacenters, and when they are written to disk
 //! ```
 //!
-//! A datacenter behind NAT is reached through a server that the datacenter has connected to. A server is therefore
-//! marked as failed only if no route reaches it.
+//! A datacenter behind NAT is reached through a server to which that datacenter has opened a connection. Because such
+//! routes are indirect, a server is marked as failed only if no route reaches it.
 
 pub mod cache;
 pub mod dialing;

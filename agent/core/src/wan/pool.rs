@@ -1,8 +1,8 @@
 //! One server's view of the WAN pool: a state machine around foca. The caller routes its messages by server name.
 //!
-//! Connections have keepalives, so a server is marked as failed when no chain of connections reaches it. foca's probes
-//! are only an infrequent end-to-end check, which keeps an idle pool cheap. Updates travel only between neighbors
-//! (`flood.rs`).
+//! The pool detects failures through its connections, which have keepalives: a server is marked as failed when no chain
+//! of connections reaches it. foca's probes are only an infrequent end-to-end check, which keeps an idle pool cheap.
+//! Updates travel only between directly connected servers, called neighbors (`flood.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::{NonZeroU8, NonZeroU32, NonZeroUsize};
@@ -29,10 +29,12 @@ const REAP_AFTER: Duration = Duration::from_secs(72 * 3600);
 /// The time between two probes.
 const PROBE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// How long a server may be unreachable before it is marked as failed. Reconnecting to a restarted hub takes less time.
+/// How long a server may be unreachable before it is marked as failed. This is longer than it takes to reconnect to a
+/// restarted hub.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The minimum time between batches of updates, per neighbor. The total is capped at `BATCH_INTERVAL_MAX`.
+/// The minimum time between batches of updates is this value times the number of neighbors, capped at
+/// `BATCH_INTERVAL_MAX`.
 const BATCH_INTERVAL_PER_NEIGHBOR: Duration = Duration::from_millis(25);
 const BATCH_INTERVAL_MAX: Duration = Duration::from_secs(1);
 
@@ -50,7 +52,8 @@ pub enum Input {
     Exchange(Exchange),
     /// This server's connections, each with its round-trip time in microseconds.
     Links(BTreeMap<Arc<str>, u32>),
-    /// This server leaves gracefully. Later inputs are ignored, so that it does not refute its own departure.
+    /// Makes this server leave gracefully. The pool ignores later inputs, so that the server does not refute its own
+    /// departure.
     Leave,
     /// Marks a member as left. A member that is still alive refutes the update.
     ForceLeave {
@@ -59,8 +62,8 @@ pub enum Input {
         /// Whether to remove the server from member lists too.
         prune: bool,
     },
-    /// Sends an empty message to a neighbor. Version 0.6 tells a server that it was marked as failed only in response
-    /// to a message.
+    /// Sends an empty message to a neighbor to prompt a response. A neighbor that runs version 0.6 and has marked this
+    /// server as failed reports that status only in response to a message.
     Poll(Arc<str>),
     /// The set of excluded datacenters may have changed.
     ExclusionsChanged,
@@ -89,7 +92,7 @@ pub enum Output {
 /// A member's status in member lists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Status {
-    /// Reachable, or only suspected.
+    /// The member is reachable, or is suspected but not yet marked as failed.
     Alive,
     /// Left gracefully, or was forced to leave.
     Left,
@@ -108,7 +111,7 @@ pub struct Pool {
     notice: ConnectionListNotice,
     /// The best routes from this server, computed on demand.
     routes: Option<WanRoutes>,
-    /// When each unreachable member is marked as failed, by name and generation.
+    /// The time at which each unreachable member will be marked as failed, by name and generation.
     unreachable: BTreeMap<(Arc<str>, u64), Instant>,
     flood: Flood,
     /// The earliest time for the next batch.
@@ -155,7 +158,7 @@ fn foca_config() -> Config {
         probe_period: PROBE_INTERVAL,
         max_packet_size: NonZeroUsize::new(MESSAGE_BYTES_MAX).expect("the limit is not zero"),
         remove_down_after: Some(REAP_AFTER),
-        // Flooding and the state sync replace foca's retransmissions and periodic messages.
+        // Disable foca's retransmissions and periodic messages, because flooding and the state sync replace them.
         max_transmissions: NonZeroU8::MIN,
         periodic_gossip: None,
         periodic_announce: None,
@@ -219,7 +222,7 @@ impl Pool {
         Exchange { members, notices: self.directory.notices().collect() }
     }
 
-    /// The best route to a server. Only live members relay.
+    /// Returns the best route to a server, using only live members as relays.
     pub fn route(&mut self, to: &str) -> Option<WanRoute> {
         let routes = self.routes.take().unwrap_or_else(|| self.directory.routes(&self.me().name, &self.live_names()));
         self.directory.route(self.routes.insert(routes), to)
@@ -249,7 +252,8 @@ impl Pool {
             }
         }
         if self.me().life != life {
-            // Other servers may have ignored the connection lists of the previous generation.
+            // This server has a new generation. Announce its connections again, because other servers may have ignored
+            // the connection lists of the previous generation.
             self.incarnation = 0;
             self.announce_links();
             effects.outputs.push(Output::Rejoined);
@@ -307,8 +311,8 @@ impl Pool {
         if is_excluded(&header.src.datacenter) {
             return Ok(());
         }
-        // Supersede an identity with this server's name only if that identity has left. Otherwise two live servers with
-        // the same name would keep raising their generations to supersede each other.
+        // An update may contain another identity with this server's name. Supersede that identity only if it has left.
+        // Otherwise two live servers with the same name would keep raising their generations to supersede each other.
         self.supersede_own_identities(updates.members.iter().map(Member::id).filter(|server| server.leaves), effects)?;
         updates.members.insert(0, Member::new(header.src.clone(), header.src_incarnation, State::Alive));
         self.merge(updates, &header.src.name, is_excluded, effects)?;
@@ -345,7 +349,7 @@ impl Pool {
             }
         }
         for update in updates.members {
-            if let Some(accepted) = self.review_member_update(update, is_excluded, effects) {
+            if let Some(accepted) = self.filter_member_update(update, is_excluded, effects) {
                 self.apply(vec![accepted], effects)?;
             }
         }
@@ -353,7 +357,7 @@ impl Pool {
     }
 
     /// Checks a member update that was received from another server. Returns the update to apply, if any.
-    fn review_member_update(
+    fn filter_member_update(
         &mut self,
         update: Member<Server>,
         is_excluded: IsExcluded<'_>,
@@ -368,15 +372,15 @@ impl Pool {
             return None;
         }
         if !server.is_pruned() && is_excluded(&server.datacenter) {
-            // Prune an excluded server only if it is down. A live one is still connected to another datacenter, and
+            // Prune an excluded server only if it is down. A live server is still connected to another datacenter, and
             // would refute every tombstone.
             return is_down.then(|| server.tombstone(true));
         }
         let is_known = known.is_some_and(|known| known.id() == server);
         if is_down && is_known && !server.leaves && self.route(&server.name).is_some() {
-            // A partitioned server reports all other servers as failed. This server can still reach the reported
-            // server, so notify that server instead of applying the update. The reported server then refutes the
-            // failure and stays available.
+            // The update marks a server as failed, but this server can still reach it. The update may come from a
+            // partitioned member, which reports all other members as failed. Instead of applying the update, notify the
+            // reported server, which then refutes the failure and stays available.
             let bytes = to_bytes(&self.header(server, Message::TurnUndead));
             effects.outputs.push(Output::Send { to: server.clone(), bytes });
             return None;

@@ -1,7 +1,8 @@
 //! The delay before a WAN connection is dialed again.
 //!
-//! An outage usually ends soon, and an unanswered attempt costs a few packets. A rejection usually needs an operator,
-//! and each rejected attempt costs a full handshake.
+//! The delay is short during an outage, because an outage usually ends soon and an unanswered attempt costs only a few
+//! packets. The delay is longer after a rejection, because an operator usually has to fix the cause and each rejected
+//! attempt costs a full handshake.
 
 use std::time::Duration;
 

@@ -1,6 +1,7 @@
 //! Pools of many datacenters in virtual time, with outbound-only servers, broken connections and restarts.
 //!
-//! A connection works in both directions while both of its ends run. Only those ends observe it directly.
+//! A connection works in both directions while the servers at both ends are running. Only those two servers observe the
+//! connection directly.
 
 mod membership;
 
@@ -36,7 +37,8 @@ enum Event {
     Write(Write),
 }
 
-/// A write that has reached the last server in `passed`, and continues along `through`.
+/// A write in transit. `passed` lists the servers that the write has reached so far, and `through` is the rest of its
+/// route.
 #[derive(Debug)]
 struct Write {
     number: usize,
@@ -88,8 +90,8 @@ fn server(name: &Name, now: Instant) -> Server {
 }
 
 impl World {
-    /// Creates `sites` datacenters of `servers` each. The first is the hub. Each server connects to the others in its
-    /// datacenter, and each non-hub server to two hub servers.
+    /// Creates `sites` datacenters with `servers` servers each. The first datacenter is the hub. Each server connects
+    /// to the other servers in its datacenter, and each non-hub server also connects to two hub servers.
     fn new(seed: u64, sites: usize, servers: usize) -> World {
         let mut cables = BTreeSet::new();
         for site in 0..sites {
@@ -183,7 +185,8 @@ impl World {
         if let Some(at) = pool.deadline() {
             self.schedule_event_after(at.saturating_since(self.now), Event::Due(Arc::clone(name)));
         }
-        // Messages to an earlier generation of a server are rejected, which is expected.
+        // Ignore errors: the pool rejects messages addressed to an earlier generation of its server, and such messages
+        // are expected.
         drop(result);
         for output in outputs {
             match output {
@@ -293,7 +296,8 @@ impl World {
                 Event::Write(write) => {
                     let here = write.passed.last().expect("somebody has it");
                     match self.pools.contains_key(here) {
-                        // The caller sees its connection close.
+                        // The receiving server has stopped. The caller only sees its connection close, so it must
+                        // assume that the write may have been applied.
                         false => self.retry(write, true),
                         true if write.through.is_empty() => self.written[write.number] += 1,
                         true => self.forward(write),
@@ -355,7 +359,7 @@ fn number_from_environment(name: &str, default: usize) -> usize {
 }
 
 #[test]
-fn servers_that_start_together_agree_on_the_members_within_10_seconds() {
+fn servers_agree_on_the_membership_within_10_seconds_of_a_simultaneous_start() {
     let mut world = World::new(1, number_from_environment("SITES", 50), 3);
     let mut wrong = Vec::new();
     for _ in 0..20 {
@@ -420,7 +424,7 @@ fn reachable_servers_stay_alive_and_the_pool_converges() {
 }
 
 #[test]
-fn a_server_that_leaves_stays_marked_as_left() {
+fn a_server_keeps_the_left_status_after_leaving_gracefully() {
     let mut world = World::new(1, 2, 2);
     world.run(Duration::from_secs(20));
     let (gone, other) = (server_name(1, 0), server_name(0, 0));
@@ -433,7 +437,7 @@ fn a_server_that_leaves_stays_marked_as_left() {
 }
 
 #[test]
-fn a_server_that_restarts_with_an_earlier_clock_rejoins_and_is_listed_once() {
+fn a_restarted_server_rejoins_and_is_listed_once_even_if_its_clock_was_set_back() {
     let me = server(&server_name(0, 0), Instant::START);
     let previous = Pool::new(Server { life: 1_000, ..me.clone() }, 0);
     let mut pool = Pool::new(me, 0);

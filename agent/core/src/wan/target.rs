@@ -20,7 +20,7 @@ impl fmt::Display for RemoteTarget<'_> {
     }
 }
 
-/// The error of a request whose next site or hub has no connection.
+/// The error returned when there is no connection to the next site or hub on a request's route.
 ///
 /// Servers relay errors as text, over HTTP and RPC, and agents of all versions send this same text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_offline_datacenter_is_decoded_from_a_relayed_message() {
+    fn an_offline_datacenter_error_is_recognized_inside_a_forwarded_error_message() {
         let error = OfflineDatacenter("shop");
         assert_eq!(OfflineDatacenter::decode(&format!("500 (hub could not forward: {error})")), Some(error));
         assert_eq!(OfflineDatacenter::decode("request to datacenter shop failed: the disk is offline"), None);

@@ -1,16 +1,16 @@
 //! Starts ACLs on a server: records the ACL state found after an upgrade, installs the configured management token, and
-//! reports a datacenter that does not enforce ACLs yet. The rules are in [`agent_core::acl::enforcement`].
+//! logs reminders while the datacenter does not enforce ACLs. The rules are in [`agent_core::acl::enforcement`].
 
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use agent_cluster::acl::AccessControl;
-use agent_core::acl::enforcement::{index_when_bootstrap_was_disabled, record_upgrade_command};
+use agent_core::acl::enforcement::{index_when_bootstrap_was_disabled, upgrade_marker_command};
 use agent_core::level::ACLS;
 use agent_core::watch::Topic;
 use agent_endpoints::ServerApi;
-use agent_endpoints::acl::{PrimaryOverWan, create_configured_token};
+use agent_endpoints::acl::{PrimaryOverWan, create_initial_management_token};
 use agent_endpoints::read::{Consistency, barrier};
 use agent_http::message::ApiError;
 use agent_runtime::durable_file::replace_secret;
@@ -45,7 +45,7 @@ impl AclStartup {
                 false => write_marker(marker).await,
             }
         }
-        access.set_upgrading(pending_marker.is_some());
+        access.set_enforcement_check_pending(pending_marker.is_some());
         AclStartup { pending_marker }
     }
 
@@ -61,14 +61,15 @@ impl AclStartup {
                 tracing::debug!(%error, "could not migrate the ACL state after the upgrade; retrying");
                 sleep(RETRY_DELAY).await;
             }
-            api.access.set_upgrading(false);
+            api.access.set_enforcement_check_pending(false);
             write_marker(marker).await;
         }
         api.levels.request_level(ACLS);
         loop {
-            // A restored snapshot may be from before ACLs were enabled.
+            // Install the token again after each restore, because a restored snapshot may be from before ACLs were
+            // enabled.
             let restored = api.store.watch(&[Topic::Everything]);
-            while let Err(error) = create_configured_token(&api).await {
+            while let Err(error) = create_initial_management_token(&api).await {
                 tracing::debug!(%error, "could not install the initial management token; retrying");
                 sleep(RETRY_DELAY).await;
             }
@@ -80,7 +81,7 @@ impl AclStartup {
 
 async fn propose_upgrade(api: &ServerApi) -> Result<(), ApiError> {
     barrier(api, Consistency::Default).await?;
-    if let Some(command) = api.store.read(record_upgrade_command) {
+    if let Some(command) = api.store.read(upgrade_marker_command) {
         api.write(command).await?;
         barrier(api, Consistency::Default).await?;
     }

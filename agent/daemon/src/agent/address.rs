@@ -1,7 +1,8 @@
 //! Waits for a new advertise address: the first address of a host that started without a network, or a replacement for
 //! an address that the host lost.
 //!
-//! The configuration selects the address, and the caller acts on it.
+//! The configuration determines which address is selected. This module only returns the new address; the caller acts on
+//! the change.
 
 use std::io;
 use std::net::{IpAddr, UdpSocket};
@@ -18,8 +19,8 @@ use crate::config::checked::NetworkConfig;
 /// The interval for polling the network interfaces. Polling stops once there is a network.
 const INTERFACE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Waits for a new advertise address for the agent to restart with. `given` has the agent's flags, and `network` is the
-/// agent's current network configuration.
+/// Waits until there is a new advertise address, and returns it so that the agent can restart with that address.
+/// `given` holds the agent's flags, and `network` is the agent's current network configuration.
 pub async fn wait_for_new_address(given: &ParsedFlags, network: &NetworkConfig) -> IpAddr {
     if network.is_fallback {
         wait_for_first_address(given).await

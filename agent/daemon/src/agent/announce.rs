@@ -9,7 +9,7 @@ use agent_endpoints::ServerApi;
 use super::host_addresses::HostAddressWatcher;
 use crate::auto_join::server_attributes;
 
-/// Answers queries for the server with this gossip address, until the future is dropped.
+/// Answers multicast DNS queries for this server, whose gossip address is `gossip`. Runs until the future is dropped.
 pub(super) async fn run(api: Arc<ServerApi>, gossip: SocketAddr) {
     let announcement = match Announcement::new(&api.identity.node_id, gossip) {
         Ok(announcement) => announcement,

@@ -39,7 +39,7 @@ impl Settings {
             ));
         }
         let (None, Some(invitation)) = (&self.issued, &self.config.gossip.invitation) else { return Ok(()) };
-        if self.identity.server && self.has_cluster_other_than_inviters(disks, invitation).await? {
+        if self.identity.server && self.conflicts_with_inviting_cluster(disks, invitation).await? {
             return Err(format!(
                 "could not join with the invitation: this server has its own cluster, and clusters \
                  cannot be merged. Start the server with an empty data directory instead of {}, and without \
@@ -58,8 +58,9 @@ impl Settings {
         Ok(())
     }
 
-    /// Whether this server belongs to a cluster other than the inviter's, or would bootstrap a new cluster.
-    async fn has_cluster_other_than_inviters(
+    /// Whether this server would bootstrap a new cluster, or belongs to a cluster other than the one that issued
+    /// `invitation`.
+    async fn conflicts_with_inviting_cluster(
         &self,
         disks: &dyn Disks,
         invitation: &Invitation,
@@ -74,8 +75,8 @@ impl Settings {
         disk.close().await;
         // Ignore an unreadable log here, because Raft reports that error when it starts.
         let Ok(SurvivingServer { state, others, .. }) = examined else { return Ok(self.elects_itself) };
-        // A member of the inviter's cluster has no CA in its state if it has been offline since before the CA was
-        // created. Recognize such a member by the addresses of the other servers.
+        // A server that has been offline since before its cluster's CA was created has no CA in its state. Such a
+        // server belongs to the inviter's cluster if the invitation lists the address of one of its Raft peers.
         let is_listed = |address: SocketAddr| {
             invitation.servers.iter().any(|server| SocketAddr::new(server.address, server.server_port) == address)
         };

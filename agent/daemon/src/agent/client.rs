@@ -1,4 +1,4 @@
-//! The components of a client agent: its list of known servers.
+//! The components that only a client agent has. The only such component is the list of known servers.
 
 use std::sync::Arc;
 

@@ -157,7 +157,8 @@ async fn run_agent(
     settings.config.limits.memory_bytes_max = memory_limit;
     settings.limits.memory_bytes_max = memory_limit.unwrap_or(0);
     settings.load_first_server().map_err(|error| format!("could not read the CA of the new cluster: {error}"))?;
-    // Enrollment may wait for the clock to be set, or for approval.
+    // Listen for a stop signal during enrollment, because enrollment may have to wait until the clock is set or until
+    // the agent is approved.
     let reenrollment = tokio::select! {
         biased;
         enrolled = enroll(&mut settings, &env, &disks, &manager) => enrolled?,
@@ -221,7 +222,8 @@ async fn join_at_start(
     log.print("==> Joining cluster...\n");
     match pool.join(addresses).await {
         Ok(count) => log.print(&format!("    Join completed. Synced with {count} initial agents\n")),
-        // The agent restarts when the network is available, and joins then.
+        // The failure is not fatal on a host without a network: the agent restarts when the network is available, and
+        // joins then.
         Err(error) if config.network.is_fallback => {
             tracing::warn!(%error, "could not join the cluster; will retry when the network is available")
         }
@@ -243,7 +245,8 @@ async fn enroll(
         Some(pending) if settings.issued.is_none() => pending,
         enrolled => return Ok(enrolled),
     };
-    // Approval may take days, and a service manager kills a process that takes too long to start.
+    // Report readiness before waiting for approval. Approval may take days, and a service manager kills a process that
+    // takes too long to start.
     manager.notify_state(State::Ready);
     let (mut admission, mut beats) = (Box::pin(pending.wait_for_admission()), manager.watchdog_interval());
     loop {
@@ -254,7 +257,7 @@ async fn enroll(
         }
     }
     settings.enroll(env, disks).await?;
-    // The admission has updated the device's files.
+    // Read the credentials again, because the admission has updated the device's files.
     settings.reenrollment(env, find_servers_on_lan)
 }
 

@@ -1,5 +1,5 @@
-//! Opens the storage of the Raft log, and of the last known data of proxies and DNS.
-//! The simulator substitutes its own.
+//! Opens the storage for the Raft log and for the last known data of proxies and DNS. The simulator substitutes its own
+//! storage.
 
 use std::path::Path;
 use std::sync::Arc;

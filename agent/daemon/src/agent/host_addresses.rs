@@ -15,7 +15,8 @@ use tokio::net::UnixDatagram;
 /// The rtnetlink(7) multicast groups for IPv4 and IPv6 address changes.
 const ADDRESS_MULTICAST_GROUPS: u32 = 0x10 | 0x100;
 
-/// The debounce delay. A host that switches networks loses its address before it gets a new address.
+/// The debounce delay. It is needed because a host that switches networks loses its old address before it gets a new
+/// one.
 const DEBOUNCE_DELAY: Duration = Duration::from_secs(1);
 
 /// A subscription to changes of this host's addresses.
@@ -24,7 +25,7 @@ pub(super) struct HostAddressWatcher(Option<UnixDatagram>);
 impl HostAddressWatcher {
     /// Starts listening. Without netlink, as in some sandboxes, no change is ever reported.
     pub(super) fn listen() -> HostAddressWatcher {
-        let socket = open().inspect_err(
+        let socket = open_netlink_socket().inspect_err(
             |error| tracing::debug!(%error, "could not watch this host's addresses; the agent will not detect IP address changes"),
         );
         HostAddressWatcher(socket.ok())
@@ -32,14 +33,15 @@ impl HostAddressWatcher {
 
     /// Resolves after an address change, once the debounce delay has passed.
     pub(super) async fn changed(&mut self) {
-        self.next().await;
-        while tokio::time::timeout(DEBOUNCE_DELAY, self.next()).await.is_ok() {}
+        self.wait_for_notification().await;
+        while tokio::time::timeout(DEBOUNCE_DELAY, self.wait_for_notification()).await.is_ok() {}
     }
 
     /// Waits for any notification. Its content is ignored, because the caller checks the addresses itself.
-    async fn next(&mut self) {
+    async fn wait_for_notification(&mut self) {
         let Some(socket) = &self.0 else { return pending().await };
-        // Longer messages are truncated. A receive buffer overflow also counts as a notification.
+        // The buffer is small, so long messages are truncated. An overflow of the socket's receive buffer (`ENOBUFS`)
+        // also counts as a notification.
         if let Err(error) = socket.recv(&mut [0; 64]).await
             && error.raw_os_error() != Some(Errno::NOBUFS.raw_os_error())
         {
@@ -51,7 +53,7 @@ impl HostAddressWatcher {
 
 /// Opens the netlink socket. The standard library has no netlink type, so the socket is wrapped as a Unix datagram
 /// socket, which receives in the same way.
-fn open() -> io::Result<UnixDatagram> {
+fn open_netlink_socket() -> io::Result<UnixDatagram> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     // The default protocol is `NETLINK_ROUTE`.
     let socket = socket_with(AddressFamily::NETLINK, SocketType::DGRAM, flags, None)?;
@@ -65,6 +67,6 @@ mod tests {
 
     #[tokio::test]
     async fn the_netlink_socket_can_be_opened() {
-        open().expect("it does where there is netlink");
+        open_netlink_socket().expect("it does where there is netlink");
     }
 }

@@ -1,30 +1,32 @@
-//! Opens the data that proxies and DNS need after a restart without servers.
+//! Loads the saved data that proxies and DNS need if no server is reachable after the agent restarts.
 
 use std::sync::Arc;
 
 use agent_cluster::acl::AccessControl;
-use agent_cluster::last_known::LastKnown;
+use agent_cluster::last_known::LastKnownResults;
 use agent_dns::LastKnownDns;
 use agent_runtime::env::Env;
 
 use super::Settings;
 use super::disks::Disks;
 
-/// Loads the saved data. Returns `None` without a data directory, and if `acl.down_policy` forbids using such data.
-pub(super) async fn load(settings: &Settings, env: &Env, disks: &dyn Disks) -> Option<Arc<LastKnown>> {
+/// Loads the saved data. Returns `None` if there is no data directory, or if `acl.down_policy` forbids using saved
+/// data.
+pub(super) async fn load(settings: &Settings, env: &Env, disks: &dyn Disks) -> Option<Arc<LastKnownResults>> {
     let files = disks.last_known_files(settings.config.data_dir.as_deref()?);
     if !settings.access.may_serve_cached_responses() {
-        // The files would miss all changes until the policy is changed back.
-        LastKnown::erase(&*files).await;
+        // Erase the saved files. They are not updated while this `acl.down_policy` is in effect, so they would become
+        // outdated.
+        LastKnownResults::erase(&*files).await;
         return None;
     }
-    Some(LastKnown::load(env.clone(), files).await)
+    Some(LastKnownResults::load(env.clone(), files).await)
 }
 
-/// Creates the fallback of DNS; `None` if DNS is disabled.
+/// Creates the fallback that answers DNS queries from the last known data. Returns `None` if DNS is disabled.
 pub(super) fn dns_fallback(
     settings: &Settings,
-    store: Arc<LastKnown>,
+    store: Arc<LastKnownResults>,
     access: &Arc<AccessControl>,
 ) -> Option<Arc<LastKnownDns>> {
     let (network, node) = (&settings.config.network, settings.local.node.clone());

@@ -39,7 +39,7 @@ enum Event {
     OtherAddress(IpAddr),
     /// The agent has stored a certificate from the CA of its new servers.
     OtherCa,
-    /// The updater has stored other releases to run.
+    /// The updater has changed which releases the agent should run.
     OtherRelease,
 }
 
@@ -66,12 +66,13 @@ pub(super) enum ExitReason {
 }
 
 impl ExitReason {
-    /// What the service manager is told before the shutdown.
+    /// Returns the state to report to the service manager before the shutdown.
     fn notification(&self) -> State {
         match self {
-            // A service manager kills a process that keeps running after reporting a stop.
+            // Report a reload, because a service manager kills a process that keeps running after reporting a stop.
             ExitReason::Again => State::Reloading,
-            // After a stop, the supervisor would exit as well instead of replacing the release.
+            // Report a reload, so that the supervisor replaces the failed release. If the agent reported a stop, the
+            // supervisor would exit too.
             ExitReason::Failed if Handover::current().is_some() => State::Reloading,
             ExitReason::Left | ExitReason::Stopped | ExitReason::Failed => State::Stopping,
         }
@@ -198,7 +199,7 @@ impl MainLoop {
         let LoadedConfig { config, warnings, ignored, definitions, watches, templates, invalid_sidecars } = loaded
             .map_err(|error| format!("could not read the configuration: {error}"))?
             .map_err(|error| error.with_hints())?;
-        super::sidecars::reject_invalid_registered_sidecars(&agent.local().view(), &invalid_sidecars)?;
+        super::sidecars::reject_if_registered_sidecar_invalid(&agent.local().view(), &invalid_sidecars)?;
         let (old, new) = (Reloadable::of(&self.config), Reloadable::of(&config));
         let diff = config::reloadable_diff(&self.config, &config);
         let summary = diff.config.summary(&ignored, &diff.ignored);
@@ -242,7 +243,8 @@ impl MainLoop {
         }
     }
 
-    /// Keeps serving the agents that have not yet learned that this server is leaving. A signal ends the wait early.
+    /// Waits for `time`, so that this server keeps serving agents that have not yet learned of its departure. A signal
+    /// ends the wait early.
     async fn drain(&mut self, time: Duration) {
         let mut over = std::pin::pin!(tokio::time::sleep(time));
         loop {

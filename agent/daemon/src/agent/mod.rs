@@ -100,7 +100,8 @@ pub struct Agent {
     templates: Option<Templates>,
     hub: Arc<fleet::HubDefinitions>,
     running: BackgroundTasks,
-    /// Outlives the other tasks, because proxies apply changes until they have drained.
+    /// The task that saves the last known data. It outlives the other tasks, because proxies keep applying changes
+    /// until they have drained.
     last_known_writer: Option<AbortOnDropTask>,
 }
 

@@ -62,7 +62,8 @@ impl Agent {
         let has_new_tokens = tokens != old.tokens;
         self.api.access.reload(tokens);
         if has_new_tokens {
-            // Catalog reads and writes that ACLs blocked may now succeed.
+            // Notify the local state, because the new tokens may allow catalog reads and writes that were denied with
+            // the old tokens.
             self.local().send(Input::ServersChanged).await?;
         }
         let mut definitions = definitions;

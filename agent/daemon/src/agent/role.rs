@@ -1,4 +1,4 @@
-//! The steps of a start that differ between a server and a client agent.
+//! The startup steps that differ between a server and a client agent.
 
 use std::sync::Arc;
 

@@ -45,7 +45,7 @@ impl BackgroundTasks {
     pub fn spawn_configured_tasks(&mut self, settings: &Settings, api: &Arc<Api>, dns: &DnsServer) {
         self.enforce_memory_limit(settings.config.limits.memory_bytes_max, api, dns);
         self.spawn_until_stopped(shortages::track_shortages(Arc::clone(api)));
-        self.spawn_until_stopped(stored_origins::mark_agent_write_registrations_privileged(Arc::clone(api)));
+        self.spawn_until_stopped(stored_origins::promote_registrations_with_agent_write(Arc::clone(api)));
         self.send_metrics(settings.collectors.clone(), api);
         self.spawn_until_stopped(agent_endpoints::acl::node_tokens::run(Arc::clone(api)));
         self.spawn_until_stopped(agent_endpoints::report_node_status(Arc::clone(api)));

@@ -29,7 +29,7 @@ use super::acl::AclStartup;
 use super::disks::Disks;
 use super::{AgentError, BackgroundTasks, Settings};
 
-/// The capacity of the channel for session renewals to the leader's timers. Senders wait when it is full.
+/// The capacity of the channel that sends session renewals to the leader's timers. Senders wait when it is full.
 const RENEWAL_QUEUE_CAPACITY: usize = 1024;
 
 /// The server resources that the operating system can deny. They are acquired before Raft starts.
@@ -78,7 +78,8 @@ impl ServerResources {
         };
         let pool = rpc::Pool::new(env.clone(), identity.clone());
         let (store, book) = (Arc::new(Store::new(State::default())), Arc::default());
-        // DNS is served while Raft still loads the state, and must not report the services in it as missing.
+        // DNS is served while Raft is still loading the state. Mark the store as behind, so that DNS does not report
+        // services as missing before they are loaded.
         store.reset_readiness(Readiness::Behind);
         let levels = Arc::new(FeatureLevels::new(Arc::clone(&store)));
         let policy = CertificatePolicy::attach(&identity.tls, Arc::clone(&store), Arc::clone(&env.clock));
@@ -305,11 +306,11 @@ fn spawn_server_tasks(api: &Arc<ServerApi>, access: &Arc<AccessControl>, running
     running.tasks.spawn(Arc::clone(&api.wan).persist_cache(running.until_stopped()));
 }
 
-/// Issues this server's certificate, applies revocations, and creates the built-in CA once the WAN port is needed. A
-/// CA from `lictor init` is stored before either can create another.
+/// Issues this server's certificate, applies revocations, and creates the built-in CA once the WAN port is needed. A CA
+/// from `lictor init` is stored first, so that none of these tasks creates a different CA.
 async fn maintain_certificates(api: Arc<ServerApi>, first_server: Option<FirstServer>, policy: Arc<CertificatePolicy>) {
     if let Some(first_server) = first_server {
-        first_server.hand_over(api.server(), policy.is_provisional()).await;
+        first_server.move_ca_to_replicated_state(api.server(), policy.is_provisional()).await;
     }
     let issuer = api.certificate_issuer();
     tokio::join!(

@@ -208,8 +208,9 @@ impl Settings {
         Enrollee { node: node_name.clone(), server: *server, server_name: self.config.agent_tls.server_name() }
     }
 
-    /// Returns the settings of a single in-memory server called `node_name`, for tests and the simulator. The server has
-    /// the default configuration, except that it serves no DNS, does not federate and uses Raft's shortest timeouts.
+    /// Returns the settings of a single in-memory server called `node_name`, for tests and the simulator. The server
+    /// has the default configuration, except that it serves no DNS, does not federate and uses Raft's shortest
+    /// timeouts.
     pub fn single_server(node_name: &str, node_id: &str, http: SocketAddr, seed: u64) -> Settings {
         let config = config::single_server_config(node_name, http);
         let defaults = Settings::of(&config, node_id.to_owned(), Definitions::default(), seed);
@@ -228,8 +229,8 @@ impl Settings {
     }
 }
 
-/// Returns the policy that limits the effects of definitions. The plugins and the `fleet` block are added to the policy
-/// later, when the hub's definitions are planned.
+/// Returns the policy that limits what service and check definitions may do. The plugins and the `fleet` block are
+/// added to the policy later, when the agent plans how to apply the hub's definitions.
 fn origin_policy(config: &Config) -> Policy {
     let ports = &config.network.ports;
     Policy {
@@ -288,7 +289,8 @@ fn wan_settings(config: &Config) -> WanSettings {
 fn lan_pool_settings(config: &Config, identity: &AgentIdentity) -> gossip::PoolSettings {
     let mut gossip = config.gossip.clone();
     if gossip.retry_join.addresses.is_empty() {
-        // If the agent loses all other members, retry the `start_join` addresses indefinitely.
+        // `retry_join` has no addresses, so use those of `start_join`. If the agent loses contact with all other
+        // members, it retries these addresses indefinitely.
         gossip.retry_join.addresses.clone_from(&gossip.start_join);
         gossip.retry_join.attempts_max = 0;
     }
@@ -407,8 +409,8 @@ fn metric_collectors(telemetry: &config::checked::Telemetry) -> Vec<Collector> {
 /// with a multiplier of 1.
 fn raft_timing(multiplier: u32) -> Timing {
     let Timing { heartbeat, election_min, election_max } = Timing::default();
-    // The default multiplier is 5, as in Consul. It doubles the base timeouts, which halves the heartbeat rate. A new
-    // leader is then elected after about 2 seconds.
+    // The default multiplier is 5, as in Consul. With that value, this formula doubles the base timeouts and so halves
+    // the heartbeat rate. Electing a new leader then takes about 2 seconds.
     let stretch = |time: Duration| time * (2 * multiplier.max(1)) / 5;
     let heartbeat = stretch(heartbeat).max(heartbeat / 2);
     Timing {

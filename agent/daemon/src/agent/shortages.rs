@@ -70,7 +70,7 @@ async fn track_plugin_memory_shortage(api: &Api) {
         api,
         Resource::PluginMemory,
         detail,
-        plugins.watch_memory_delayed_runs().await,
+        plugins.watch_runs_awaiting_memory().await,
         |count| *count > 0,
     )
     .await;

@@ -55,8 +55,11 @@ fn restricted_proxy_spec(view: &LocalView, LocalService { service, origin, .. }:
 /// Rejects a reload in which the new definition of a registered proxy is invalid. Such a reload would remove the proxy.
 ///
 /// # Errors
-/// Names the service and the error in its definition.
-pub(crate) fn reject_invalid_registered_sidecars(view: &LocalView, invalid: &[(String, String)]) -> Result<(), String> {
+/// The new definition of a registered proxy is invalid. The message names the service and the error in its definition.
+pub(crate) fn reject_if_registered_sidecar_invalid(
+    view: &LocalView,
+    invalid: &[(String, String)],
+) -> Result<(), String> {
     match invalid.iter().find(|(id, _)| view.services.contains_key(&format!("{id}{SIDECAR_ID_SUFFIX}"))) {
         Some((id, error)) => Err(format!("the sidecar_service of service {id:?} is invalid: {error}")),
         None => Ok(()),

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use agent_cluster::acl::{AccessControl, AgentTokens, TokenUse};
 use agent_cluster::catalog::Catalog;
 use agent_cluster::gossip::{self, GossipHandle};
-use agent_cluster::last_known::LastKnown;
+use agent_cluster::last_known::LastKnownResults;
 use agent_cluster::load_shedding::LoadShedding;
 use agent_cluster::views::Views;
 use agent_core::local::Definitions;
@@ -120,7 +120,7 @@ struct Subsystems {
     shared: SharedParts,
     https_tls: Arc<PortTls>,
     views: Arc<Views>,
-    last_known: Option<Arc<LastKnown>>,
+    last_known: Option<Arc<LastKnownResults>>,
     local: LocalHandle,
     gossip: GossipHandle,
     control: ControlHandle,
@@ -164,7 +164,8 @@ impl Subsystems {
     }
 }
 
-/// Starts the tasks that follow the hub's definitions, releases and selection of values.
+/// Starts the tasks that watch what the hub sends: definitions, release assignments, and the selection of values that
+/// this node must report.
 fn start_hub_tasks(
     settings: &Settings,
     api: &Arc<Api>,
@@ -302,7 +303,8 @@ async fn start_local(
     })
     .await
     .map_err(AgentError::Definitions)?;
-    // The API is not served yet, so every request sees all definitions.
+    // All definitions are loaded at this point, and the API is not served yet. No request can therefore see an
+    // incomplete set of definitions.
     running.tasks.spawn_boxed(AbortOnDropTask(sync).wait_for_exit());
     Ok(local)
 }

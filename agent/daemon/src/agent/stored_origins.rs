@@ -1,7 +1,8 @@
 //! Finds the stored registrations that were made with an administrator's token (`agent:write`).
 //!
-//! Version 0.7 stored the token of a registration, but not the registration's origin. Without this task, an upgrade
-//! would withdraw permissions that the token still has, which would make checks fail and stop mesh traffic.
+//! Version 0.7 stored the token of a registration, but not the registration's origin. Without this task, such
+//! registrations would lose their privileges in an upgrade even if their token still has `agent:write`. Checks would
+//! then fail, and mesh traffic would stop.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +19,7 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from
 
 /// Resolves the token of each unprivileged registration. If the token has `agent:write`, changes the registration's
 /// origin to administrator. Returns when every token has been resolved or has no registrations left.
-pub(super) async fn mark_agent_write_registrations_privileged(api: Arc<Api>) {
+pub(super) async fn promote_registrations_with_agent_write(api: Arc<Api>) {
     if !api.access.settings.enabled {
         return;
     }

@@ -21,7 +21,7 @@ use super::fleet::RevisionFence;
 /// The agent's own API as a data source for templates.
 pub(super) struct AgentSource {
     pub api: OwnApi,
-    /// Keeps the keys of other revisions from a hub's templates.
+    /// Prevents templates that came from a hub from reading the keys of a different revision.
     pub fence: Option<Arc<RevisionFence>>,
 }
 
@@ -53,14 +53,14 @@ impl DataSource for AgentSource {
         self.api.watch(&[topic])
     }
 
-    fn confirm_keys(&self) -> BoxFuture<'_, Result<(), Error>> {
+    fn wait_until_keys_usable(&self) -> BoxFuture<'_, Result<(), Error>> {
         match &self.fence {
             Some(fence) => Box::pin(fence.confirm()),
             None => Box::pin(std::future::ready(Ok(()))),
         }
     }
 
-    fn signals_changes(&self) -> bool {
+    fn notifies_of_all_changes(&self) -> bool {
         !self.api.is_state_outdated()
     }
 }

@@ -38,7 +38,8 @@ impl Templates {
         Templates::start_with_fence(settings, api, states, None).await
     }
 
-    /// Starts rendering the templates, which get only the keys that `fence` confirms.
+    /// Starts rendering the templates. If there is a `fence`, the templates receive keys only after the fence confirms
+    /// that the keys belong to the templates' own revision.
     pub(super) async fn start_with_fence(
         settings: Settings,
         api: OwnApi,
@@ -63,7 +64,7 @@ impl Templates {
         self.stop_within(program).await;
     }
 
-    /// Stops the templates, giving a running command `grace` to finish.
+    /// Stops the templates. Waits up to `STOP_TIMEOUT` plus `grace`, so that a running command has time to finish.
     pub(super) async fn stop_within(mut self, grace: Duration) {
         // Sending fails if the runner has already exited.
         let _ = self.controls.send(Control::Stop).await;
@@ -86,7 +87,7 @@ pub(super) fn template_destination_paths(settings: Option<&Settings>) -> Vec<Pat
 async fn template_source_digests(settings: &Settings) -> Vec<Option<Digest>> {
     let paths: Vec<String> = settings.templates.iter().map(|template| template.source.clone()).collect();
     let digested = |path: String| Some(Digest::of(&std::fs::read(path).ok()?));
-    // A panicking task reports its own panic.
+    // Ignore a join error, because a task that panics has already reported the panic.
     spawn_blocking(move || paths.into_iter().map(digested).collect()).await.unwrap_or_default()
 }
 

@@ -88,7 +88,7 @@ async fn the_agent_starts_even_if_the_extra_loopback_address_is_in_use() {
 }
 
 #[tokio::test]
-async fn the_error_for_a_port_in_use_names_the_address() {
+async fn the_startup_error_includes_the_address_if_a_port_is_in_use() {
     let first = start_agent().await;
     let [ListenAddress::Tcp(address)] = *first.http_addresses() else { panic!("one TCP listener was asked for") };
     let settings = Settings::single_server("two", NODE_ID, address, 1);

@@ -1,6 +1,6 @@
 //! `agent -validate`: finds the errors in a configuration that would keep the agent from starting.
 //!
-//! It binds no socket and writes no file, so it can run beside the agent that a release is about to replace.
+//! Validation binds no socket and writes no file, so a new release can run it while the old agent is still running.
 
 use agent_compat::goflag::ParsedFlags;
 use agent_core::Instant;
@@ -10,10 +10,10 @@ use agent_tls::{AgentTls, AgentTlsSettings, ConfigError};
 use super::{AgentError, Settings, fleet};
 use crate::config::{self, LoadedConfig};
 
-/// No check depends on the node's real ID, and loading that could create a file.
+/// A placeholder is enough, because no validation depends on the node ID. Loading the real ID could create a file.
 const PLACEHOLDER_NODE_ID: &str = "00000000-0000-4000-8000-000000000000";
 
-/// Returns the error with which the agent would refuse its files and flags.
+/// Validates the agent's files and flags. Returns the error with which the agent would refuse to start.
 pub(crate) fn validate_startup(given: &ParsedFlags) -> Result<(), String> {
     let LoadedConfig { config, definitions, .. } = config::check(given).map_err(|error| error.with_hints())?;
     let mut settings = Settings::of(&config, PLACEHOLDER_NODE_ID.to_owned(), definitions, 0);
@@ -25,13 +25,14 @@ pub(crate) fn validate_startup(given: &ParsedFlags) -> Result<(), String> {
     validate_definitions(settings)
 }
 
-/// Loads the certificate files of an agent that cannot start without them.
+/// Loads the certificate files, but only if the agent cannot start without them.
 async fn validate_agent_tls(settings: AgentTlsSettings) -> Result<(), AgentError> {
     if !settings.has_any_verify_setting() {
         return Ok(());
     }
     match AgentTls::open(settings, None).await {
-        // An issued certificate may take the place of a file. It is not loaded, because that can repair its copies.
+        // Accept a missing setting, because an issued certificate may replace a certificate file. Validation does not
+        // load the issued certificate, because loading may write to disk to repair the certificate's stored copies.
         Ok(_) | Err(ConfigError::MissingSetting(_)) => Ok(()),
         Err(error) => Err(AgentError::Tls(error.to_string())),
     }

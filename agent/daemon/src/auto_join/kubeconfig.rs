@@ -30,8 +30,8 @@ pub(super) struct ApiServer {
 }
 
 impl ApiServer {
-    /// Finds the API server. The sources are, in order: the file `kubeconfig` unless that path is empty, `KUBECONFIG`
-    /// or `~/.kube/config`, and the pod's service account. Performs blocking I/O.
+    /// Finds the API server, using the first source that is available: (1) the file `kubeconfig`, if that path is not
+    /// empty; (2) `KUBECONFIG` or `~/.kube/config`; (3) the pod's service account. Performs blocking I/O.
     pub fn find(kubeconfig: &str) -> Result<ApiServer, String> {
         let Some(path) = (!kubeconfig.is_empty()).then(|| kubeconfig.into()).or_else(default_path) else {
             return ApiServer::in_cluster();

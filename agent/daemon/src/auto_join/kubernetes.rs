@@ -17,7 +17,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// The number of addresses at which the listing stops. The agent learns of the other members through gossip.
 const ADDRESSES_MAX: usize = 32;
 
-/// The page size of the pod listing. It keeps a page well below the size limit of a response.
+/// The page size of the pod listing. It is small, so that a page stays well below the size limit of a response.
 const PODS_PER_PAGE: &str = "10";
 
 /// The pod annotation with the gossip port.
@@ -32,13 +32,13 @@ pub(super) async fn pod_addresses(query: &PodQuery) -> Result<Vec<String>, Strin
     let kubeconfig = query.kubeconfig.clone();
     let server = spawn_blocking(move || ApiServer::find(&kubeconfig)).await;
     let server = server.map_err(|error| error.to_string())??;
-    let listed = tokio::time::timeout(TIMEOUT, list(&server, query)).await;
+    let listed = tokio::time::timeout(TIMEOUT, list_pod_addresses(&server, query)).await;
     listed
         .unwrap_or_else(|_| Err("the request timed out".to_owned()))
         .map_err(|error| format!("could not list the pods in namespace {}: {error}", query.namespace))
 }
 
-async fn list(server: &ApiServer, query: &PodQuery) -> Result<Vec<String>, String> {
+async fn list_pod_addresses(server: &ApiServer, query: &PodQuery) -> Result<Vec<String>, String> {
     let (mut addresses, mut next_page) = (Vec::new(), String::new());
     let mut warnings = 0;
     loop {
@@ -50,7 +50,7 @@ async fn list(server: &ApiServer, query: &PodQuery) -> Result<Vec<String>, Strin
             ("continue", next_page.as_str()),
         ];
         url.query_pairs_mut().extend_pairs(parameters.iter().filter(|(_, value)| !value.is_empty()));
-        let page = get(server, &url).await?;
+        let page = fetch_pod_list_page(server, &url).await?;
         let listed = page["items"].as_array().into_iter().flatten();
         for pod in listed.filter(|pod| has_invalid_port(pod, query.host_network)).take(WARNINGS_MAX - warnings) {
             warn_of_invalid_port(pod, query);
@@ -82,7 +82,7 @@ fn warn_of_invalid_port(pod: &Value, query: &PodQuery) {
 }
 
 /// Sends one request. Follows no redirects, and sends credentials only over TLS.
-async fn get(server: &ApiServer, url: &Url) -> Result<Value, String> {
+async fn fetch_pod_list_page(server: &ApiServer, url: &Url) -> Result<Value, String> {
     let token = server.token.as_deref().filter(|_| url.scheme() == "https");
     let (head, body) =
         server.client.send(&Env::real(), url, token, None).await.map_err(|error| error.to_string())?.into_parts();

@@ -9,7 +9,7 @@ use agent_core::fleet::is_valid_name;
 use agent_dns::mdns::{self, Instance, SERVER_SERVICE};
 
 /// How long responses are collected. The query is sent twice in this time.
-const BROWSE_TIME: Duration = Duration::from_secs(3);
+const MDNS_BROWSE_DURATION: Duration = Duration::from_secs(3);
 
 /// Why the servers of a site were not found.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -30,16 +30,17 @@ pub fn server_attributes(datacenter: &str, rpc_port: u16, hubs: &[String]) -> Ve
     vec![format!("dc={datacenter}"), format!("port={rpc_port}"), format!("hub={}", hubs.join(","))]
 }
 
-/// Returns the RPC addresses of the servers that claim to belong to a site of `hub`, or to the given `site`.
+/// Returns the RPC addresses of the servers that claim to belong to a site of `hub`. If `site` is given, only the
+/// servers of that site are returned.
 ///
 /// # Errors
 /// There is no such server, or `site` is `None` and the servers belong to several sites.
 pub async fn find_site_servers(hub: &str, site: Option<&str>) -> Result<Vec<SocketAddr>, FindError> {
-    let query = MdnsQuery { name: SERVER_SERVICE.to_owned(), timeout: BROWSE_TIME, v4: true, v6: true };
-    select(&mdns::browse_instances(&query).await.map_err(FindError::Multicast)?, hub, site)
+    let query = MdnsQuery { name: SERVER_SERVICE.to_owned(), timeout: MDNS_BROWSE_DURATION, v4: true, v6: true };
+    select_site_servers(&mdns::browse_instances(&query).await.map_err(FindError::Multicast)?, hub, site)
 }
 
-fn select(instances: &[Instance], hub: &str, site: Option<&str>) -> Result<Vec<SocketAddr>, FindError> {
+fn select_site_servers(instances: &[Instance], hub: &str, site: Option<&str>) -> Result<Vec<SocketAddr>, FindError> {
     let (mut sites, mut servers) = (BTreeSet::new(), BTreeSet::new());
     for instance in instances {
         let port = instance.attribute("port").and_then(|port| port.parse().ok());
@@ -73,12 +74,12 @@ mod tests {
     }
 
     #[test]
-    fn only_the_servers_of_one_site_of_the_hub_are_selected() {
+    fn server_selection_ignores_servers_outside_the_hubs_sites_and_requires_exactly_one_site() {
         let lan = [server(1, "shop", &["other", "hub"]), server(2, "office", &[]), server(3, "bakery", &["hub"])];
         let shop = Ok(vec![SocketAddr::from(([10, 0, 0, 1], 8300))]);
-        assert_eq!(select(&lan[..2], "hub", None), shop);
-        assert_eq!(select(&lan, "hub", Some("Shop")), shop);
-        assert_eq!(select(&lan, "hub", None), Err(FindError::SeveralSites("bakery, shop".to_owned())));
-        assert!(matches!(select(&lan, "hub", Some("office")), Err(FindError::NoServer(_))));
+        assert_eq!(select_site_servers(&lan[..2], "hub", None), shop);
+        assert_eq!(select_site_servers(&lan, "hub", Some("Shop")), shop);
+        assert_eq!(select_site_servers(&lan, "hub", None), Err(FindError::SeveralSites("bakery, shop".to_owned())));
+        assert!(matches!(select_site_servers(&lan, "hub", Some("office")), Err(FindError::NoServer(_))));
     }
 }

@@ -1,7 +1,8 @@
 //! The files of scheduled backups: `NODE-CLUSTER-INDEX-TIME.snap`. All methods block.
 //!
-//! Only files of this node and cluster are touched. An empty replacement server therefore cannot delete the backups
-//! needed to restore it. Backups are ordered by Raft index, because the clock may be wrong.
+//! This module touches only the files of this node and this cluster. A replacement server that starts with an empty
+//! state therefore cannot delete the backups that are needed for a restore. Backups are ordered by Raft index, because
+//! the clock may be wrong.
 //!
 //! Archives that would distort this order are renamed, which excludes them from rotation.
 
@@ -23,8 +24,8 @@ pub struct Backup {
     pub saved_ms: UnixMs,
     /// Whether the backup command still needs a successful run for this archive.
     pub is_pending: bool,
-    /// Whether the archive predates this process. A log salvage since then may have reused its Raft indexes for other
-    /// data.
+    /// Whether the archive was written before this process started. If so, the Raft log may have been salvaged since,
+    /// and the archive's indexes may have been reused for other data.
     pub is_inherited: bool,
 }
 
@@ -49,7 +50,7 @@ impl Backup {
     }
 }
 
-/// A writer that fails when its input differs from the reader's bytes.
+/// A writer that compares its input with the bytes from the wrapped reader, and fails if they differ.
 struct ComparingWriter<R>(R);
 
 impl<R: Read> Write for ComparingWriter<R> {
@@ -172,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_backup_from_an_earlier_process_is_current_only_if_its_records_match_the_state() {
+    fn a_backup_from_an_earlier_process_is_up_to_date_only_if_it_has_the_same_records_as_the_state() {
         let temporary = tempfile::tempdir().unwrap();
         let directory = Directory::new(temporary.path(), "node", 1);
         let mut state = State::default();

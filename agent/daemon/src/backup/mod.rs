@@ -51,7 +51,8 @@ pub async fn run(api: Arc<ServerApi>, settings: BackupSettings) {
     let mut newest = run_on_directory(&directory, Directory::newest_backup_if_intact).await.unwrap_or_default();
     let mut wait = Duration::ZERO;
     if let Some(backup) = newest.as_ref().filter(|backup| !backup.is_pending) {
-        // A restart does not reset the schedule, unless the clock now shows a time before the newest backup.
+        // Continue the schedule from the newest backup, so that a restart does not reset it. If the clock is earlier
+        // than that backup's timestamp, start the next run immediately.
         let age = api.env.clock.wall_ms().checked_sub(backup.saved_ms).map_or(settings.interval, Duration::from_millis);
         (status.age, status.index, wait) = (age, backup.index, settings.interval.saturating_sub(age));
     }

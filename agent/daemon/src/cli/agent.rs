@@ -67,7 +67,7 @@ fn validate(invocation: &mut Invocation) -> Result<(), Failure> {
     }
     let invalid = |error| Failure::new(format!("Config validation failed: {error}"));
     let format = Format::parse(invocation.flags.last("config-format").unwrap_or_default())
-        // The message lacks its closing quote, as it does in Consul for this command only.
+        // The missing closing quote is deliberate: Consul omits it too, but only in this command.
         .map_err(|_| Failure::new("-config-format must be either 'hcl' or 'json"))?;
     let config::LoadedConfig { config, mut warnings, definitions, templates, .. } =
         config::validate(&paths, format).map_err(|error| invalid(error.with_hints()))?;

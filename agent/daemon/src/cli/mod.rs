@@ -62,7 +62,8 @@ pub fn main() -> ExitCode {
 pub struct Shell<'a> {
     /// The name under which the program was invoked, for usage lines.
     pub program: &'a str,
-    /// Whether to add hints to errors, for interactive use. Scripts match the plain messages.
+    /// Whether to add hints to errors, for interactive use. Hints are optional because scripts match the plain error
+    /// messages.
     pub hints: bool,
     /// Looks up an environment variable.
     pub variable: &'a dyn Fn(&str) -> Option<String>,

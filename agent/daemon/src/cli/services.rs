@@ -124,7 +124,7 @@ fn deregister(run: &mut Invocation) -> Result<(), Failure> {
     if !run.args().is_empty() && !id.is_empty() {
         return Err(Failure::new("Service deregistration requires arguments or -id, not both."));
     }
-    // The name is only for error messages, and is empty with `-id`.
+    // Collect the ID and name of each service. The name is used only in error messages, and is empty if `-id` is given.
     let named: Vec<(String, String)> = if id.is_empty() {
         services_from_files(run)?.iter().map(|service| (id_of(service), json_field_text(service, "name"))).collect()
     } else {
@@ -183,7 +183,7 @@ fn whole_floats_to_integers(value: &mut Value) {
     match value {
         Value::Number(number) => {
             let whole = number.as_f64().filter(|_| number.is_f64()).filter(|found| found.fract() == 0.0);
-            // Integers of up to 32 bits are exact in both `f64` and `i64`.
+            // Convert only values of up to 32 bits, which both `f64` and `i64` represent exactly.
             if let Some(whole) = whole.filter(|found| found.abs() <= f64::from(u32::MAX)) {
                 *value = Value::from(whole as i64);
             }
@@ -199,7 +199,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_definition_is_converted_to_the_api_format() {
+    fn a_service_definition_is_converted_from_file_format_to_api_format() {
         let written = json!({"name": "web", "port": 80.0, "check": {"id": "c", "interval": 1.5}, "meta": {"a": "1.0"}});
         let expected =
             json!({"name": "web", "port": 80, "check": {"check_id": "c", "interval": 1.5}, "meta": {"a": "1.0"}});

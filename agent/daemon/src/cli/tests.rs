@@ -48,7 +48,7 @@ fn exit_codes_and_output_streams_match_consul() {
 }
 
 #[test]
-fn validate_explains_missing_certificates_and_repeated_blocks() {
+fn the_validate_command_explains_missing_certificates_and_repeated_blocks() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("agent.hcl");
     for (config, code, expected) in [
@@ -64,7 +64,7 @@ fn validate_explains_missing_certificates_and_repeated_blocks() {
 }
 
 #[test]
-fn docs_writes_its_files_into_a_new_directory() {
+fn the_docs_command_writes_man_pages_and_completions_into_a_new_directory() {
     let directory = tempfile::tempdir().unwrap();
     let target = directory.path().join("new");
     let docs = |words: &[&str]| run(&[&["docs", words[0], target.to_str().unwrap()], &words[1..]].concat(), "").0;
@@ -80,7 +80,7 @@ fn every_command_is_listed_once() {
 }
 
 #[test]
-fn members_prints_a_table() {
+fn the_members_command_prints_a_table() {
     let body = r#"[{"Name":"alpha","Addr":"127.0.0.1","Port":27301,"Status":1,"Tags":{"build":"1.8.7:","dc":"dc1","role":"consul","vsn":"2"}}]"#;
     let (code, out, _, request) = run_with_response(&["members"], 200, body);
     let expected = "Node   Address          Status  Type    Build  Protocol  DC   Segment\nalpha  127.0.0.1:27301  alive   server  1.8.7  2         dc1  <all>\n";
@@ -98,7 +98,7 @@ fn the_members_command_can_show_the_versions_of_old_and_new_agents() {
 }
 
 #[test]
-fn members_exits_with_2_if_nothing_matches() {
+fn the_members_command_exits_with_code_2_if_no_member_matches() {
     assert_eq!(run_with_response(&["members"], 200, "[]").0, 2);
 }
 
@@ -140,14 +140,14 @@ fn monitor_fails_when_the_agent_closes_the_stream() {
 }
 
 #[test]
-fn catalog_services_prints_tags_in_a_column() {
+fn the_catalog_services_command_prints_tags_in_a_column() {
     let (_, out, _, _) = run_with_response(&["catalog", "services", "-tags"], 200, r#"{"consul":[],"js":["b","a"]}"#);
     assert_eq!(out, "consul      \njs          a,b\n");
 }
 
 #[test]
-fn the_connection_refused_error_matches_go() {
-    // The OS never assigns port 1 as an ephemeral port.
+fn a_refused_connection_is_reported_with_the_same_message_as_in_go() {
+    // Use port 1 to get a refused connection. The OS never assigns that port as an ephemeral port.
     let address = "127.0.0.1:1";
     let (code, _, err) = run(&["kv", "get", "x"], address);
     let expected = format!(

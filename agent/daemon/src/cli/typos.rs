@@ -1,5 +1,5 @@
-//! Hints for mistyped commands and flags. They follow the usage text, so that its first lines stay those of Consul and
-//! the hint stays on the screen.
+//! Hints for mistyped commands and flags. A hint is printed after the usage text, so that the first lines of the output
+//! still match Consul's and the hint does not scroll off the screen.
 
 use agent_compat::goflag::{FlagError, FlagSpec};
 use agent_compat::spelling;

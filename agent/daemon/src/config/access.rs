@@ -63,7 +63,7 @@ pub(super) fn read_acl_settings(reader: &mut Reader<'_>, warnings: &mut Vec<Stri
         default,
         down_policy,
         token_ttl: {
-            // A token is cached together with its policies and roles, so the shortest lifetime applies.
+            // Use the shortest of the three TTLs, because a token is cached together with its policies and roles.
             let token_ttl = reader.duration("acl.token_ttl", old_ttl);
             token_ttl.min(reader.duration("acl.policy_ttl", i64::MAX)).min(reader.duration("acl.role_ttl", i64::MAX))
         },

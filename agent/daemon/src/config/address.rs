@@ -56,7 +56,7 @@ impl From<AddressError> for ConfigError {
 /// Parses a list of addresses.
 ///
 /// # Errors
-/// An invalid expression or address, or too many addresses.
+/// An expression or an address is invalid, or the list has too many addresses.
 pub(super) fn parse_address_list(key: &str, text: &str, host: &[Interface]) -> Result<Vec<Address>, AddressError> {
     let expanded = sockaddr::expand(text, host).map_err(|error| AddressError::Expression(key.to_owned(), error))?;
     let addresses: Result<Vec<Address>, _> =
@@ -92,7 +92,7 @@ pub(super) fn parse_single_ip(key: &str, text: &str, host: &[Interface]) -> Resu
 /// Parses the recursors. Each string may hold several addresses or go-sockaddr expressions.
 ///
 /// # Errors
-/// An invalid expression, or any error of [`parse_recursor`].
+/// An expression is invalid, or [`parse_recursor`] rejects an address.
 pub(super) fn parse_recursors(texts: &[String], host: &[Interface]) -> Result<Vec<Recursor>, ConfigError> {
     let mut found = Vec::new();
     for text in texts {
@@ -131,8 +131,8 @@ pub(super) fn parse_remote_address(text: &str, default_port: u16) -> Option<Recu
         None => (text, default_port),
     };
     match host {
-        // As in Go, an empty host means localhost. An empty host results from an expression that matches no address
-        // yet.
+        // As in Go, an empty host means localhost. The host is empty if a go-sockaddr expression does not match any
+        // address yet.
         "" if text.starts_with(':') => Some((Ipv4Addr::LOCALHOST, port).into()),
         _ => is_host_name(host).then(|| Recursor::Name { host: host.to_owned(), port }),
     }

@@ -11,7 +11,7 @@ use serde_json::Value;
 use super::build::Reader;
 use super::raw::Document;
 
-/// The keys of a sink that accept only one value, which is also their default.
+/// The sink keys that accept only one value, each paired with that value. The value is also the key's default.
 const FIXED_VALUES: [(&str, &str); 3] = [("type", "file"), ("format", "json"), ("delivery_guarantee", "best-effort")];
 
 /// The keys of a sink that apply only to files.
@@ -78,7 +78,7 @@ fn parse_sink(body: &Value) -> Result<(PathBuf, AuditOutput), String> {
     {
         return Err(format!("{key} must be {only:?}, which is the only supported value"));
     }
-    let path = read(&fields, "path", Value::as_str, "a file name")?.filter(|path| !path.is_empty());
+    let path = read_optional_field(&fields, "path", Value::as_str, "a file name")?.filter(|path| !path.is_empty());
     let path = PathBuf::from(path.ok_or("path is required: set it to a file name, or to /dev/stdout")?);
     if path == Path::new(STDOUT_PATH) {
         return match FILE_KEYS.into_iter().find(|key| fields.get(key).is_some()) {
@@ -100,16 +100,19 @@ fn parse_file_settings(fields: &Fields<'_>, path: PathBuf) -> Result<AuditFile, 
     let count = |value: &Value| value.as_i64().filter(|count| *count > 0);
     let positive = "a positive number, so that the log cannot fill the disk";
     Ok(AuditFile {
-        mode: read(fields, "mode", mode, "octal permissions in quotes, such as \"0600\"")?.unwrap_or(default.mode),
-        rotate_bytes: read(fields, "rotate_bytes", bytes, positive)?.unwrap_or(default.rotate_bytes),
-        rotate_ms: read(fields, "rotate_duration", age, "a duration, such as \"24h\"")?.unwrap_or(default.rotate_ms),
-        rotate_files_max: read(fields, "rotate_max_files", count, positive)?.unwrap_or(default.rotate_files_max),
+        mode: read_optional_field(fields, "mode", mode, "octal permissions in quotes, such as \"0600\"")?
+            .unwrap_or(default.mode),
+        rotate_bytes: read_optional_field(fields, "rotate_bytes", bytes, positive)?.unwrap_or(default.rotate_bytes),
+        rotate_ms: read_optional_field(fields, "rotate_duration", age, "a duration, such as \"24h\"")?
+            .unwrap_or(default.rotate_ms),
+        rotate_files_max: read_optional_field(fields, "rotate_max_files", count, positive)?
+            .unwrap_or(default.rotate_files_max),
         path: default.path,
     })
 }
 
 /// Reads an optional key. `expected` describes the values that `parse` accepts.
-fn read<'a, T>(
+fn read_optional_field<'a, T>(
     fields: &Fields<'a>,
     key: &str,
     parse: impl Fn(&'a Value) -> Option<T>,
@@ -141,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn every_key_of_a_sink_is_read() {
+    fn all_sink_settings_are_parsed() {
         let block = r#"enabled = true
             sink "a" {
               type = "file" format = "json" delivery_guarantee = "best-effort" path = "/log/a.json"

@@ -8,7 +8,7 @@ use agent_compat::duration::HOUR;
 use super::build::Reader;
 use crate::backup::BackupSettings;
 
-const RETAIN_DEFAULT: i64 = 30;
+const RETAINED_BACKUPS_DEFAULT: i64 = 30;
 
 /// Reads the `backup` block. Errors are collected in `reader`.
 pub(super) fn read_backup_settings(reader: &mut Reader<'_>) -> Option<BackupSettings> {
@@ -20,7 +20,7 @@ pub(super) fn read_backup_settings(reader: &mut Reader<'_>) -> Option<BackupSett
         return None;
     }
     let interval = reader.duration("backup.interval", HOUR);
-    let retain = usize::try_from(retain.unwrap_or(RETAIN_DEFAULT)).ok();
+    let retain = usize::try_from(retain.unwrap_or(RETAINED_BACKUPS_DEFAULT)).ok();
     let directory = directory.map(PathBuf::from).or_else(|| Some(Path::new(text("data_dir")?).join("backups")));
     let errors = [
         (interval < Duration::from_secs(1), "backup.interval must be at least 1s"),

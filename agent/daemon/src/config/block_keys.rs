@@ -1,5 +1,5 @@
-//! The keys of the blocks whose content [`super::schema`] does not describe. They serve only to locate and correct
-//! unknown keys: each block's decoder decides what is valid.
+//! The keys of the blocks whose content [`super::schema`] does not describe. These lists are used only to locate
+//! unknown keys and to suggest corrections. Each block's decoder decides what is valid.
 
 use agent_api::definition::PLUGIN_TLS_KEYS;
 use agent_core::mesh::ca_config::CA_SETTING_NAMES;
@@ -19,11 +19,12 @@ pub(super) struct BlockKeys {
     /// The dotted path. `*` stands for a block's name, and `a|b` for either key.
     pub path: String,
     pub keys: Vec<&'static str>,
-    /// Whether case and underscores matter.
+    /// Whether case and underscores matter when keys are compared.
     pub is_exact: bool,
 }
 
-/// Returns all blocks except those of templates and config entries, whose decoders know their keys.
+/// Returns the valid keys of every block, except for templates and config entries. The decoders of those two know their
+/// own keys.
 pub(super) fn all() -> Vec<BlockKeys> {
     let words = |keys: &'static str| keys.split(' ').collect::<Vec<_>>();
     let mut lenient = vec![

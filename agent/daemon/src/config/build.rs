@@ -48,8 +48,9 @@ pub(super) fn dev_document() -> Document {
     document
 }
 
-/// Whether `allow_write_http_from` allows writes from `address`. If it does not, the extra loopback listener is not
-/// bound: a client that uses `localhost` could connect to it and lose write access.
+/// Whether `allow_write_http_from` allows writes from `address`. The agent binds the extra loopback listener only if
+/// writes from that listener's address are allowed. Otherwise a client that uses `localhost` could connect to that
+/// listener and have its writes rejected.
 fn allows_writes_from(http: &Http, address: &SocketAddr) -> bool {
     let writers = &http.allow_write_http_from;
     writers.is_empty() || writers.iter().any(|network| network.contains(address.ip()))
@@ -183,8 +184,8 @@ impl Reader<'_> {
         }
     }
 
-    /// Reads a non-negative number. Not for settings that have their own range error in Consul; those are validated
-    /// later.
+    /// Reads a non-negative number. Do not use this method for a setting that has its own range error in Consul,
+    /// because such settings are validated later.
     fn read_non_negative_int(&mut self, path: &str, default: u32) -> u32 {
         let number = self.document.int(path).unwrap_or_else(|| i64::from(default));
         u32::try_from(number).unwrap_or_else(|_| {
@@ -211,7 +212,7 @@ fn read_autopilot_config(reader: &mut Reader<'_>) -> AutopilotConfig {
         nanoseconds("autopilot.server_stabilization_time", default.server_stabilization_time_ns);
     let document = reader.document;
     let text = |path: &str| document.text(path).unwrap_or_default().to_owned();
-    // `validate` rejects negative numbers later.
+    // Treating a negative number as zero is safe, because `validate` rejects negative numbers later.
     let count = |path: &str, default: u64| document.int(path).map_or(default, |number| number.try_into().unwrap_or(0));
     AutopilotConfig {
         cleanup_dead_servers: document.bool("autopilot.cleanup_dead_servers").unwrap_or(default.cleanup_dead_servers),
@@ -242,7 +243,7 @@ fn memory_limit(reader: &mut Reader<'_>) -> Option<u64> {
     let limit =
         settings::parse_size_bytes(size, "limits.memory").map_err(|error| error.to_string()).and_then(|bytes| {
             match bytes {
-                agent_core::pressure::LIMIT_BYTES_MIN.. => Ok(bytes),
+                agent_core::pressure::MEMORY_LIMIT_BYTES_MIN.. => Ok(bytes),
                 _ => Err(format!("limits.memory: {size} is too low; an agent needs at least 16MiB")),
             }
         });
@@ -416,7 +417,7 @@ fn read_dns_config(reader: &mut Reader<'_>, host: &[Interface]) -> Result<DnsCon
         node_ttl_s: reader
             .parse_ttl_seconds("dns_config.node_ttl", document.text("dns_config.node_ttl").unwrap_or("0")),
         service_ttl_s: service_ttls(reader),
-        // `validate` rejects negative numbers later.
+        // Treating a negative number as zero is safe, because `validate` rejects negative numbers later.
         a_record_limit: non_negative_number(document, "dns_config.a_record_limit", 0),
         udp_answer_limit: non_negative_number(document, "dns_config.udp_answer_limit", defaults.udp_answer_limit),
         enable_truncate: bool("dns_config.enable_truncate", false),
@@ -583,7 +584,8 @@ fn unix_sockets(document: &Document) -> UnixSockets {
     UnixSockets { user: text("unix_sockets.user"), group: text("unix_sockets.group"), mode: text("unix_sockets.mode") }
 }
 
-/// Checks the bounds that Consul checks last, and returns the first violation.
+/// Checks the value ranges that Consul checks at the end of its validation. Returns an error for the first value that
+/// is out of range.
 fn validate(config: &Config, document: &Document) -> Result<(), ConfigError> {
     let autopilot = ["autopilot.max_trailing_logs", "autopilot.min_quorum"];
     for key in ["dns_config.udp_answer_limit", "dns_config.a_record_limit"].into_iter().chain(autopilot) {

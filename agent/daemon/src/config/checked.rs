@@ -1,6 +1,6 @@
 //! The validated configuration: groups of plain values, one for each subsystem.
 //!
-//! Defaults and validation are in `build`.
+//! The `build` module applies the defaults and validates the values.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -40,7 +40,7 @@ pub struct Config {
     pub network: NetworkConfig,
     /// The server role and its bootstrap mode.
     pub server: Server,
-    /// The initial autopilot settings; their indexes are zero.
+    /// The initial autopilot settings. Their Raft index fields are zero.
     pub autopilot: AutopilotConfig,
     /// `-dev`: a single in-memory server.
     pub dev: bool,
@@ -74,7 +74,7 @@ pub struct Config {
     pub plugins: Plugins,
     /// The actions that a hub is allowed to trigger on this node.
     pub fleet: super::FleetLimits,
-    /// The keys whose releases this node runs. Empty turns updates off.
+    /// The keys that may sign the releases that this node runs. An empty list disables updates.
     pub release_keys: Vec<agent_core::fleet::release::ReleaseKey>,
     /// The `secret` blocks and `shared_ports`.
     pub shared: super::SharedResources,
@@ -148,9 +148,9 @@ pub struct Plugins {
 /// Listen and advertise addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NetworkConfig {
-    /// The bind address for traffic between agents; may be unspecified.
+    /// The bind address for traffic between agents. It may be the wildcard address (`0.0.0.0` or `::`).
     pub bind: IpAddr,
-    /// The advertised address; never unspecified.
+    /// The advertised address. It is never the wildcard address.
     pub advertise: IpAddr,
     /// Whether `bind` and `advertise` are temporary fallbacks, used until the host has a routable address.
     pub is_fallback: bool,
@@ -158,11 +158,13 @@ pub struct NetworkConfig {
     pub http: Vec<ListenAddress>,
     /// The HTTPS listen addresses; empty if disabled.
     pub https: Vec<ListenAddress>,
-    /// The IPv6 loopback address for HTTP, bound if possible; `None` if addresses are configured explicitly.
+    /// The IPv6 loopback address on which the agent also serves HTTP if it can bind that address; `None` if the listen
+    /// addresses are configured explicitly.
     pub http_extra_loopback: Option<SocketAddr>,
     /// The DNS listen addresses, for UDP and TCP; empty if disabled.
     pub dns: Vec<SocketAddr>,
-    /// The IPv6 loopback address for DNS, bound if possible, like [`NetworkConfig::http_extra_loopback`] for HTTP.
+    /// The IPv6 loopback address on which the agent also serves DNS if it can bind that address. This is the DNS
+    /// counterpart of [`NetworkConfig::http_extra_loopback`].
     pub dns_extra_loopback: Option<SocketAddr>,
     /// DNS over TLS, HTTPS and QUIC.
     pub encrypted_dns: EncryptedAddresses,
@@ -170,7 +172,7 @@ pub struct NetworkConfig {
     pub ports: Ports,
 }
 
-/// Port numbers. `None` disables a port. Zero lets the OS choose, and never comes from a config file.
+/// Port numbers. `None` disables a port. Zero lets the OS choose the port, but a config file never produces zero.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ports {
     /// DNS.
@@ -273,7 +275,7 @@ pub struct Log {
     pub level: Level,
     /// Whether to log as JSON.
     pub json: bool,
-    /// A file, or a directory when it ends with a slash.
+    /// The path of the log file, or of the log directory if the path ends with a slash.
     pub file: Option<PathBuf>,
     /// The size at which the file is rotated; zero for no limit.
     pub rotate_bytes: u64,
@@ -305,7 +307,7 @@ pub struct Gossip {
     pub timing: Timing,
     /// Networks that members may connect from; empty allows all.
     pub allowed: Vec<Cidr>,
-    /// The gossip key, unless there is a keyring file.
+    /// The gossip key. A keyring file takes precedence over this key.
     pub key: Option<Key>,
     /// Whether unencrypted packets are rejected when a key is set.
     pub verify_incoming: bool,

@@ -1,4 +1,5 @@
-//! Checks that every key marked as used in the schema changes the configuration, and that the agent reads every field.
+//! Checks two things: every key that the schema marks as `Used` changes the loaded configuration, and the agent reads
+//! every field of that configuration.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -15,7 +16,7 @@ pub(crate) fn load_with_key(
     let mut base = json!({"data_dir": "/x", "bind_addr": "127.0.0.1", "server": true, "ports": {"https": 8501},
         "enable_syslog": true, "connect": {"enabled": true, "gateways": true}, "plugin": {"base": {}},
         "audit": {"enabled": true}, "remote_write": {"url": "https://base"}});
-    // The base configuration must not override the default of the key under test.
+    // Remove the key under test from the base configuration, so that the base does not override the key's default.
     if let Some(preset) = key.and_then(|(path, _)| base.pointer_mut(&format!("/{}", path.replace('.', "/")))) {
         *preset = Value::Null;
     }
@@ -36,7 +37,8 @@ pub(crate) fn load_with_key(
     Some((loaded.config, loaded.definitions, loaded.watches, loaded.templates))
 }
 
-/// Returns sample values, including a valid non-default value for every used key of this kind.
+/// Returns sample values of the type `kind`. For every `Used` key of that type, at least one sample is valid and
+/// differs from the key's default.
 pub(crate) fn sample_values(kind: Kind) -> Vec<Value> {
     const KEY: &str = "q83vEjRWeJCrze8SNFZ4kKvN7xI0VniQq83vEjRWeJA=";
     const ID: &str = "6e3d94e1-9c4c-4f0f-9a0b-5b1d3f8b6d11";
@@ -98,7 +100,7 @@ pub(crate) fn sample_values(kind: Kind) -> Vec<Value> {
 }
 
 #[test]
-fn every_key_marked_as_used_affects_the_loaded_config() {
+fn every_key_affects_the_loaded_config_if_the_schema_marks_it_as_used() {
     let before = load_with_key(None).expect("a valid configuration");
     let changes = |path: &str, kind| {
         sample_values(kind).iter().any(|value| load_with_key(Some((path, value))).is_some_and(|after| after != before))
@@ -109,12 +111,12 @@ fn every_key_marked_as_used_affects_the_loaded_config() {
 }
 
 /// Appends all source files under `folder` to `text`, except the files of the `config` and `cli/docs` modules.
-fn append_other_sources(folder: &Path, text: &mut String) {
+fn append_non_config_sources(folder: &Path, text: &mut String) {
     for entry in fs::read_dir(folder).expect("the sources are there") {
         let path = entry.expect("the sources are there").path();
         match path.is_dir() {
             true if path.ends_with("src/config") || path.ends_with("cli/docs") => {}
-            true => append_other_sources(&path, text),
+            true => append_non_config_sources(&path, text),
             false => text.push_str(&fs::read_to_string(&path).unwrap_or_default()),
         }
     }
@@ -137,7 +139,7 @@ fn checked_struct_fields() -> Vec<(&'static str, &'static str, &'static str)> {
 #[test]
 fn every_config_field_is_used_by_the_agent() {
     let mut sources = String::new();
-    append_other_sources(&PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("src"), &mut sources);
+    append_non_config_sources(&PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("src"), &mut sources);
     let fields = checked_struct_fields();
     let is_named = |place: &str| {
         let goes_on = |rest: &str| rest.starts_with(|next: char| next.is_alphanumeric() || next == '_');
@@ -145,7 +147,8 @@ fn every_config_field_is_used_by_the_agent() {
     };
     let mut unread = Vec::new();
     for (owner, name, kind) in &fields {
-        // A nested struct is accessed through its field name in the parent. Only leaf fields are checked.
+        // Search the sources for `PARENT.FIELD`, where `PARENT` is the name of the field that holds the enclosing
+        // struct. Only leaf fields are checked.
         let called = fields.iter().find(|field| field.2 == *owner).map_or("config", |field| field.1);
         let is_structure = fields.iter().any(|field| field.0 == *kind);
         let place = format!("{called}.{name}");

@@ -1,7 +1,7 @@
 //! Fallbacks for configured addresses that the host does not have yet.
 //!
-//! A device that boots without a network still serves its local processes. On a host with a network, a missing address
-//! is an error, which is reported when the agent tries to bind the address.
+//! The fallbacks let a device that boots without a network still serve its local processes. On a host with a network, a
+//! missing address is an error, which is reported when the agent tries to bind the address.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -13,17 +13,17 @@ use super::address::{self, Address};
 const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
 /// The host's interfaces, and the configured addresses that are missing from them.
-pub(super) struct Fallbacks<'a> {
+pub(super) struct AddressFallbacks<'a> {
     pub(super) host: &'a [Interface],
     is_offline: bool,
     missing: Vec<String>,
 }
 
-impl<'a> Fallbacks<'a> {
-    pub(super) fn for_host(host: &'a [Interface]) -> Fallbacks<'a> {
+impl<'a> AddressFallbacks<'a> {
+    pub(super) fn for_host(host: &'a [Interface]) -> AddressFallbacks<'a> {
         // An empty interface list means that the host's network state is unknown, not that the host is offline.
         let is_offline = !host.is_empty() && host_address::is_offline(&interfaces::advertise_candidates(host));
-        Fallbacks { host, is_offline, missing: Vec::new() }
+        AddressFallbacks { host, is_offline, missing: Vec::new() }
     }
 
     /// Whether `text` is an expression that matches no address on an offline host. The setting is then treated as
@@ -38,7 +38,8 @@ impl<'a> Fallbacks<'a> {
         is_missing
     }
 
-    /// Returns loopback if the host is offline and lacks the single address in `text`; otherwise `None`.
+    /// Returns the loopback address if the host is offline and does not have the one address that `text` specifies.
+    /// Returns `None` otherwise.
     pub(super) fn loopback_fallback(&mut self, key: &str, text: &str) -> Option<IpAddr> {
         if self.is_unresolved_expression(key, text) {
             return Some(LOOPBACK);
@@ -51,7 +52,8 @@ impl<'a> Fallbacks<'a> {
         })
     }
 
-    /// On an offline host, filters listen addresses to those that the host has, falling back to loopback.
+    /// On an offline host, removes the listen addresses that the host does not have. Returns the loopback address if
+    /// none remain.
     pub(super) fn filter_available_addresses(
         &mut self,
         key: &str,

@@ -13,8 +13,9 @@ const DIRECTORY_FILES_MAX: usize = 10_000;
 /// The variable that holds a container's inline configuration.
 pub(crate) const LOCAL_CONFIG_VARIABLE: &str = "CONSUL_LOCAL_CONFIG";
 
-/// The variable in which the container entrypoint names the file that it could not write [`LOCAL_CONFIG_VARIABLE`] to.
-/// The configuration is then read as if the file existed, so a read-only directory does not change the order.
+/// The variable that the container entrypoint sets if it cannot write [`LOCAL_CONFIG_VARIABLE`] to a file. The value is
+/// the path that the file would have had. The agent then reads the inline configuration as if that file existed, so the
+/// merge order is the same even if the directory is read-only.
 pub(crate) const LOCAL_CONFIG_PATH_VARIABLE: &str = "LICTOR_LOCAL_CONFIG_PATH";
 
 /// Merges each file in `paths` into `document`, in order. A directory expands to its files, sorted by name.
@@ -28,7 +29,8 @@ pub(super) fn read(
     for path in paths {
         for file in files_at(path, inline_path.as_deref())? {
             let Some(format) = format.or_else(|| format_of(&file)) else {
-                // `lictor init` stores the operator's tokens beside the configuration.
+                // Do not warn about `.token` files, because `lictor init` stores the operator's tokens beside the
+                // configuration.
                 if file.extension().is_none_or(|extension| extension != "token") {
                     let reason = "extension must be .hcl or .json, or config format must be set";
                     warnings.push(format!("skipping file {}, {reason}", file.display()));
@@ -53,7 +55,8 @@ fn format_of(file: &Path) -> Option<Format> {
     }
 }
 
-/// Lists the files at `path`, including `inline` if it belongs there.
+/// Lists the files at `path`. If `inline` equals `path` or is directly inside `path`, the list also includes `inline`,
+/// even if no such file exists.
 fn files_at(path: &Path, inline: Option<&Path>) -> Result<Vec<PathBuf>, ConfigError> {
     if inline == Some(path) {
         return Ok(vec![path.to_owned()]);

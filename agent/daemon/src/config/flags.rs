@@ -204,7 +204,7 @@ mod tests {
     use crate::config::REJECTED_SETTINGS;
 
     #[test]
-    fn the_help_text_labels_exactly_the_ignored_and_unsupported_flags() {
+    fn the_help_text_labels_all_ignored_and_unsupported_flags_and_no_other_flags() {
         for AgentFlag(name, path, help) in FLAGS {
             let is_rejected = REJECTED_SETTINGS.iter().any(|(rejected, _)| rejected == path);
             let is_ignored = !is_rejected && schema::key(path).is_some_and(|key| key.tier != schema::KeySupport::Used);

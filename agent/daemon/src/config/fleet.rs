@@ -12,7 +12,7 @@ use serde_json::{Map, Value};
 
 use super::build::Reader;
 
-/// The limits on the definitions from a hub. The default allows no file, command or grant.
+/// The limits on what definitions from a hub may do. By default, no files, commands or plugin grants are allowed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FleetLimits {
     /// The hub that provides the desired state.
@@ -39,7 +39,7 @@ pub struct FleetLimits {
     pub allow_agent_api: bool,
     /// Whether the hub may read the node's recent log and crashes, and run `doctor` on it.
     pub allow_diagnostics: bool,
-    /// The hub's policy with which the node answers DNS queries; empty for none.
+    /// The name of the hub's ACL policy that authorizes this node's DNS lookups; empty for none.
     pub dns_policy: String,
 }
 

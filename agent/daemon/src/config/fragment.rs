@@ -13,12 +13,12 @@ use super::{ConfigError, Format, decode};
 
 /// The settings that only the node's own configuration may have.
 const RESERVED_KEYS: [&str; 9] = [
-    // The supervisor reads these without a fragment.
+    // The supervisor reads these two keys without loading a fragment.
     "data_dir",
     "fleet.release_keys",
-    // A wrong value would keep the hub from delivering the repair.
+    // A wrong value of this key would prevent the hub from delivering a corrected release.
     "fleet.hub",
-    // A return to the previous release could not undo a change of these.
+    // A change to the following keys could not be undone by rolling back to the previous release.
     "datacenter",
     "node_name",
     "node_id",
@@ -27,7 +27,7 @@ const RESERVED_KEYS: [&str; 9] = [
     "bootstrap_expect",
 ];
 
-/// Checks what can be checked without a node's own configuration. `source` names the text in errors.
+/// Validates a fragment as far as possible without a node's own configuration. `source` names the text in errors.
 ///
 /// # Errors
 /// The text is malformed, has an unknown or reserved key, or would lock out the hub.
@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_fragment_may_change_the_fleet_block_but_not_the_release_keys_or_the_identity_of_a_node() {
+    fn a_fragment_may_set_fleet_commands_but_not_reserved_keys() {
         check_fragment("a.hcl", r#"fleet { commands { reboot = "reboot" } }"#).unwrap();
         check_fragment("a.json", r#"{"log_level": "debug"}"#).unwrap();
         for (text, key) in [
@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fragment_cannot_lock_out_later_releases() {
+    fn a_fragment_is_rejected_if_its_hub_policy_would_block_later_releases() {
         let check = |rules: &str| check_fragment("a.hcl", &format!("wan {{ hub_policy = {rules:?} }}"));
         check(r#"key_prefix "lictor-release/" { policy = "write" }"#).unwrap();
         let error = check(r#"key_prefix "config/" { policy = "write" }"#).unwrap_err().to_string();

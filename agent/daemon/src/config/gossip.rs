@@ -16,7 +16,7 @@ use agent_runtime::sockaddr;
 
 use super::build::Reader;
 use super::checked::{Gossip, RetryJoin};
-use super::fallback::Fallbacks;
+use super::fallback::AddressFallbacks;
 use super::raw::Document;
 use super::{ConfigError, address};
 
@@ -110,7 +110,7 @@ fn is_join_entry(entry: &str) -> bool {
 /// Reads the single local address in the setting `key`. Falls back to loopback while the host has no network.
 pub(super) fn read_single_local_address(reader: &mut Reader<'_>, host: &[Interface], key: &str) -> Option<IpAddr> {
     let text = reader.document.text(key).filter(|text| !text.is_empty())?;
-    Fallbacks::for_host(host).loopback_fallback(key, text).or_else(|| {
+    AddressFallbacks::for_host(host).loopback_fallback(key, text).or_else(|| {
         let found = address::parse_single_ip(key, text, host);
         found.map_err(|error| reader.mistakes.push(error.to_string().trim_end().to_owned())).ok()
     })

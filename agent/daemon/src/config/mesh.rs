@@ -19,7 +19,7 @@ const RESTRICTIVE_KINDS: [&str; 3] = ["service-intentions", "mesh", "control-pla
 /// The settings of an agent that runs gateways.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GatewaySettings {
-    /// The directory that must contain every gateway private key that a config entry names.
+    /// The directory for the private keys of gateways. A config entry may name only keys in this directory.
     pub key_directory: Option<std::path::PathBuf>,
 }
 
@@ -68,8 +68,8 @@ pub(super) fn initial_ca_config(
     Ok(is_enabled.then_some(settings))
 }
 
-/// Reads `config_entries.bootstrap`: the config entries to create if they do not exist.
-/// An invalid entry is skipped with a warning, unless that would drop a restriction.
+/// Reads `config_entries.bootstrap`: the config entries to create if they do not exist. An invalid entry is skipped
+/// with a warning. On a server, however, an invalid entry that imposes a restriction is an error.
 pub(super) fn read_bootstrap_entries(
     document: &Document,
     warnings: &mut Vec<String>,
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn the_mesh_is_enabled_explicitly_or_by_dev_mode_or_sidecars() {
+    fn the_mesh_can_be_enabled_explicitly_or_by_dev_mode_or_by_the_sidecars_setting() {
         let has_mesh = |connect: Value, dev: bool| {
             let document = Document::decode("test", json!({"connect": connect})).expect("the keys are known");
             initial_ca_config(&document, dev, &mut Vec::new()).unwrap().is_some()

@@ -95,7 +95,8 @@ impl ConfigError {
 pub struct LoadedConfig {
     /// The validated settings.
     pub config: Config,
-    /// The IDs of the services whose `sidecar_service` is invalid and was left out, each with the error.
+    /// The services whose `sidecar_service` was left out because it is invalid. Each entry has the service ID and the
+    /// error.
     pub invalid_sidecars: Vec<(String, String)>,
     /// Warnings for the operator, such as skipped files and ignored keys.
     pub warnings: Vec<String>,
@@ -134,8 +135,8 @@ impl Format {
     }
 }
 
-/// Loads the agent configuration: files in the order given, then the fragment of the running release, then flags, then
-/// `-hcl` fragments. Later sources override earlier ones.
+/// Loads the agent configuration: files in the order given, then the config fragment that came with the running
+/// release, then flags, then `-hcl` fragments. Later sources override earlier ones.
 ///
 /// # Errors
 /// A source cannot be read, or the merged settings are invalid.
@@ -171,20 +172,20 @@ fn load_with_interfaces(given: &ParsedFlags, host: &[Interface]) -> Result<Loade
     build_loaded_config(&document, dev, host, warnings)
 }
 
-/// Returns the address that a newly started agent would advertise, or `None` while any address is still a fallback. An
-/// agent that started without a network polls this.
+/// Returns the address that a newly started agent would advertise. Returns `None` while any address, including a listen
+/// address, would still be a temporary fallback. An agent that started without a network polls this function.
 pub(crate) fn current_advertise_address(given: &ParsedFlags) -> Option<IpAddr> {
     if agent_core::host_address::is_offline(&interfaces::advertise_candidates(&interfaces::all())) {
         return None;
     }
     let network = load(given).ok()?.config.network;
-    // The interface that came up may not be the configured interface.
+    // Check that the bind address is usable, because the interface that came up may not be the configured interface.
     let is_there = !network.is_fallback && UdpSocket::bind((network.bind, 0)).is_ok();
     is_there.then_some(network.advertise)
 }
 
-/// Validates the files as if an agent were started with them and no other flags.
-/// The command prints `Config validation failed: ` before an error and exits 1.
+/// Validates the files as if an agent were started with them and no other flags. On an error, `lictor validate` prints
+/// `Config validation failed: ` and the message, and exits with status 1.
 ///
 /// # Errors
 /// A file cannot be read, or the merged settings are invalid, as in [`load`].
@@ -195,7 +196,7 @@ pub fn validate(paths: &[PathBuf], format: Option<Format>) -> Result<LoadedConfi
     build_loaded_config(&document, false, &interfaces::all(), warnings)
 }
 
-/// Returns the values that `files` give to text settings.
+/// Reads `files` and returns the string value of each of `keys`, or `None` if the value is unset or empty.
 ///
 /// # Errors
 /// A file cannot be read or parsed.
@@ -208,11 +209,15 @@ pub(crate) fn read_text_settings<const N: usize>(
     Ok(keys.map(|key| document.text(key).filter(|text| !text.is_empty()).map(str::to_owned)))
 }
 
-/// Loads a configuration whose first files are not written yet. `unwritten` has their names and their HCL text.
+/// Loads a configuration from `unwritten`, followed by `files`. `unwritten` has the names and the HCL text of files
+/// that are not on disk yet.
 ///
 /// # Errors
 /// A file cannot be read, or the merged settings are invalid, as in [`load`].
-pub(crate) fn load_with_unwritten(unwritten: &[(&str, &str)], files: &[PathBuf]) -> Result<LoadedConfig, ConfigError> {
+pub(crate) fn load_with_unwritten_files(
+    unwritten: &[(&str, &str)],
+    files: &[PathBuf],
+) -> Result<LoadedConfig, ConfigError> {
     let (mut document, mut warnings) = (Document::default(), Vec::new());
     for (name, text) in unwritten {
         document.merge(decode(name, text, Format::Hcl)?);
@@ -307,8 +312,8 @@ fn decode_merged_document(
     Ok(LoadedConfig { config, warnings, ignored, definitions, watches, templates, invalid_sidecars })
 }
 
-/// Returns the default configuration of an in-memory server that bootstraps alone, and serves only HTTP at `http`. The
-/// result does not depend on the host.
+/// Returns the default configuration of an in-memory server that bootstraps itself and serves only HTTP, at the address
+/// `http`. The result does not depend on the host.
 pub(crate) fn single_server_config(node_name: &str, http: SocketAddr) -> Config {
     let written = serde_json::json!({
         "node_name": node_name, "server": true, "bootstrap": true, "bind_addr": http.ip(), "data_dir": "unused",

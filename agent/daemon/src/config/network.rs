@@ -11,7 +11,7 @@ use super::ConfigError;
 use super::address::{self, Address, AddressError};
 use super::build::Reader;
 use super::checked::{NetworkConfig, Ports};
-use super::fallback::Fallbacks;
+use super::fallback::AddressFallbacks;
 
 /// Reads the addresses and ports. Parse errors are collected in `reader`.
 ///
@@ -24,10 +24,10 @@ pub(super) fn read_network_settings(
 ) -> Result<NetworkConfig, ConfigError> {
     let document = reader.document;
     let ports = read_ports(reader);
-    let mut fallbacks = Fallbacks::for_host(host);
+    let mut fallbacks = AddressFallbacks::for_host(host);
     let bind = read_bind_address(reader, &mut fallbacks)?;
-    // The gossip settings read `serf_lan` and apply the fallback themselves. This call only records the address as
-    // missing if the host does not have it.
+    // The result is ignored, because this call only has to record whether the host lacks the `serf_lan` address. The
+    // code that reads the gossip settings applies the fallback itself.
     if let Some(text) = document.text("serf_lan") {
         fallbacks.loopback_fallback("serf_lan", text);
     }
@@ -88,12 +88,12 @@ pub(super) fn read_network_settings(
 }
 
 /// Returns the bind address for traffic between agents.
-fn read_bind_address(reader: &Reader<'_>, fallbacks: &mut Fallbacks<'_>) -> Result<IpAddr, ConfigError> {
+fn read_bind_address(reader: &Reader<'_>, fallbacks: &mut AddressFallbacks<'_>) -> Result<IpAddr, ConfigError> {
     let Some(text) = reader.document.text("bind_addr") else { return Ok(IpAddr::V4(Ipv4Addr::UNSPECIFIED)) };
     if let Some(loopback) = fallbacks.loopback_fallback("bind_addr", text) {
         return Ok(loopback);
     }
-    // If the value is a host name, Consul reports the same error as for an empty address.
+    // Report a host name with the error for an empty address, as Consul does.
     address::parse_single_ip("bind_addr", text, fallbacks.host).map_err(|error| match error {
         AddressError::InvalidIp(key, _) => AddressError::Empty(key).into(),
         other => other.into(),
@@ -112,7 +112,12 @@ fn read_encrypted_dns_addresses(reader: &mut Reader<'_>, hosts: &[IpAddr]) -> En
 /// The IPv6 loopback address, which `localhost` resolves to first on many hosts.
 const IPV6_LOOPBACK: IpAddr = IpAddr::V6(Ipv6Addr::LOCALHOST);
 
-fn read_address_list(reader: &mut Reader<'_>, key: &str, default: &str, fallbacks: &mut Fallbacks<'_>) -> Vec<Address> {
+fn read_address_list(
+    reader: &mut Reader<'_>,
+    key: &str,
+    default: &str,
+    fallbacks: &mut AddressFallbacks<'_>,
+) -> Vec<Address> {
     let text = reader.document.text(key).unwrap_or(default);
     match address::parse_address_list(key, text, fallbacks.host) {
         Ok(addresses) => fallbacks.filter_available_addresses(key, text, addresses),
@@ -126,7 +131,7 @@ fn read_address_list(reader: &mut Reader<'_>, key: &str, default: &str, fallback
 fn choose_advertise_address(
     reader: &Reader<'_>,
     bind: IpAddr,
-    fallbacks: &mut Fallbacks<'_>,
+    fallbacks: &mut AddressFallbacks<'_>,
 ) -> Result<AdvertiseAddressChoice, ConfigError> {
     let written = |address| AdvertiseAddressChoice { address, is_fallback: false };
     let keys = ["advertise_addr", "advertise_addr_ipv4", "advertise_addr_ipv6"];
@@ -192,7 +197,7 @@ pub(super) fn reject_duplicate_listeners(network: &NetworkConfig) -> Result<(), 
     for address in &network.dns {
         claim("DNS", address.to_string())?;
     }
-    // QUIC uses UDP, so it can conflict only with plain DNS.
+    // DNS over QUIC is checked separately below. It uses UDP, so it can conflict only with plain DNS.
     for address in [&network.encrypted_dns.tls, &network.encrypted_dns.https].into_iter().flatten() {
         claim("Encrypted DNS", address.to_string())?;
     }

@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_name_the_block_and_the_key() {
+    fn an_invalid_notify_block_is_rejected_with_a_specific_error() {
         for (block, expected) in [
             (r#"notify { plugin = "hook" }"#, "a notify block needs a name"),
             (r#"notify "Ops" { plugin = "hook" }"#, r#""Ops" is not a notifier name"#),

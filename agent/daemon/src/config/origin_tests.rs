@@ -1,14 +1,14 @@
-//! Tests that list the possible origins of every kind of definition. `agent-api` has the table of the definitions'
-//! fields and effects.
+//! These tests list where each kind of definition can come from. The corresponding table of each definition's fields
+//! and effects is in `agent-api`.
 
 use agent_core::fleet::desired::ItemKind;
 use agent_endpoints::routes;
 
 use super::schema::{self, KeySupport, Kind};
 
-/// The configuration blocks. Each row has the block's item kind, if a hub can assign the block, and the HTTP route that
-/// registers it, if any. A block with neither comes only from the node's files, so it may use all of the agent's
-/// permissions.
+/// The configuration blocks. Each row has the block's names, its `ItemKind` if a hub can assign the block, and its HTTP
+/// registration route if one exists. A block with neither an `ItemKind` nor a route comes only from the node's files,
+/// so it may use all of the agent's permissions.
 const BLOCKS: [(&str, Option<ItemKind>, Option<&str>); 14] = [
     ("service services", Some(ItemKind::Service), Some("/v1/agent/service/register")),
     ("check checks", Some(ItemKind::Check), Some("/v1/agent/check/register")),
@@ -34,7 +34,8 @@ fn the_origins_table_lists_every_kind_of_definition() {
     assert_eq!(blocks.map(|(path, _)| path).collect::<Vec<_>>(), listed);
 
     let assigned: Vec<ItemKind> = BLOCKS.iter().filter_map(|(_, kind, _)| *kind).collect();
-    // The loop ends at the first variant index that does not decode, so it also covers a newly added kind.
+    // Enumerate `ItemKind` by decoding variant indexes until one fails, so that the loop also covers a newly added
+    // kind.
     for kind in (0..).map_while(|index: u8| postcard::from_bytes::<ItemKind>(&[index]).ok()) {
         use ItemKind::{Key, PluginFile, PluginSignature, Policy, Prefix};
         let is_data = [Prefix, Key, Policy, PluginFile, PluginSignature].contains(&kind);

@@ -16,7 +16,8 @@ use super::unknown_keys::{SourceText, UnknownKey};
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Document {
     members: Map<String, Value>,
-    /// The unknown keys in blocks that are decoded only from the merged document, which has no files and lines.
+    /// The unknown keys inside blocks whose decoding is deferred until all files are merged. These keys are recorded
+    /// while each file is parsed, because the merged document has no file names or line numbers.
     unknown_keys: Vec<UnknownKey>,
 }
 
@@ -35,12 +36,14 @@ impl Document {
     /// Validates `value`, which was read from `source`, against the schema.
     ///
     /// # Errors
-    /// Lists all type errors or, if there are none, all unknown keys. The messages match Consul's.
+    /// A value has the wrong type, or a key is unknown. The error lists all type errors or, if there are none, all
+    /// unknown keys. The messages match Consul's.
     pub(super) fn decode(source: &str, value: Value) -> Result<Document, ConfigError> {
         Document::decode_parsed(SourceText { name: source, text: "" }, value)
     }
 
-    /// Like [`Document::decode`], for a value that was parsed from `source`. Its errors can name a line.
+    /// Like [`Document::decode`], but `source` includes the text that `value` was parsed from, so errors can include a
+    /// line number.
     pub(super) fn decode_parsed(source: SourceText<'_>, value: Value) -> Result<Document, ConfigError> {
         let mut mistakes = DecodeErrors::default();
         let Value::Object(members) = value else {
@@ -80,11 +83,12 @@ impl Document {
 
     /// Merges `later` into this document: lists are appended, objects are merged, and other values are replaced.
     pub(super) fn merge(&mut self, later: Document) {
-        merge_members(&mut self.members, later.members);
+        merge_objects(&mut self.members, later.members);
         self.unknown_keys.extend(later.unknown_keys);
     }
 
-    /// Adds hints for the unknown keys that may have caused an error: those that it names, and likely misspellings.
+    /// Adds a hint to `error` for each unknown key that may have caused the error. A key qualifies if it appears in the
+    /// error message or is probably misspelled.
     pub(super) fn add_hints(&self, mut error: ConfigError) -> ConfigError {
         let causes = self.unknown_keys.iter().filter(|key| key.closest.is_some() || error.message.contains(&key.name));
         let hints: Vec<String> = causes.map(UnknownKey::to_string).collect();
@@ -92,7 +96,8 @@ impl Document {
         error
     }
 
-    /// Returns warnings about likely misspellings, for a valid document. Some blocks ignore unknown keys.
+    /// Returns warnings about keys that are probably misspelled. A valid document can contain such keys, because some
+    /// blocks ignore unknown keys.
     pub(super) fn spelling_warnings(&self) -> impl Iterator<Item = String> {
         self.unknown_keys.iter().filter(|key| key.closest.is_some()).map(UnknownKey::to_string)
     }
@@ -297,7 +302,8 @@ fn type_check(path: &str, kind: Kind, value: Value, mistakes: &mut DecodeErrors)
         Kind::List => type_check_string_list(path, value, mistakes),
         Kind::Map => type_check_string_map(path, value, mistakes),
         Kind::Any => match value {
-            // Wrap `fleet` objects in a list, because merging two of them would combine their commands and grants.
+            // Wrap an object under `fleet` in a list. Without the list, a merge of two files would combine the commands
+            // or grants of both objects into one object.
             Value::Object(_) if path.starts_with("fleet.") => Some(Value::Array(vec![value])),
             Value::Object(_) | Value::Array(_) => Some(value),
             other => {
@@ -377,10 +383,10 @@ fn move_definitions_to_plural_key(members: &mut Map<String, Value>, one: &str, m
     }
 }
 
-fn merge_members(members: &mut Map<String, Value>, later: Map<String, Value>) {
+fn merge_objects(members: &mut Map<String, Value>, later: Map<String, Value>) {
     for (name, value) in later {
         match (members.get_mut(&name), value) {
-            (Some(Value::Object(present)), Value::Object(value)) => merge_members(present, value),
+            (Some(Value::Object(present)), Value::Object(value)) => merge_objects(present, value),
             (Some(Value::Array(present)), Value::Array(value)) => present.extend(value),
             (_, value) => {
                 members.insert(name, value);

@@ -125,7 +125,8 @@ pub struct ReloadDiff {
 pub fn reloadable_diff(old: &Config, new: &Config) -> ReloadDiff {
     let mut config = old.clone();
     Reloadable::of(new).apply_to_config(&mut config);
-    // The other TLS settings are reloadable, but the HTTPS listener and the enrollment task are created at startup.
+    // Keep the old values of these two TLS settings, because the HTTPS listener and the enrollment task are created
+    // only at startup. The other TLS settings are reloadable.
     config.https_tls.handshake_timeout = old.https_tls.handshake_timeout;
     config.agent_tls.asks_for_certificate = old.agent_tls.asks_for_certificate;
     let ignored = changed_setting_groups(&config, new);
@@ -228,7 +229,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reload_diff_applies_only_the_reloadable_changes() {
+    fn a_reload_applies_only_the_changes_to_reloadable_settings() {
         let old = Config::dev_for_tests("a");
         let mut new = Config::dev_for_tests("b");
         new.log.level = Level::Warn;

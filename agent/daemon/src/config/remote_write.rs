@@ -1,4 +1,4 @@
-//! The `remote_write` block: where a hub forwards the values of its sites.
+//! The `remote_write` block, which tells a hub where to forward the metrics of its sites.
 
 use std::path::PathBuf;
 

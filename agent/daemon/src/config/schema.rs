@@ -1,9 +1,9 @@
 //! The table of all configuration keys, with their types and whether they have an effect.
 //!
-//! The key names are those of Consul 1.8 and later, including deprecated names. An unknown key is rejected by name. A
-//! key in [`KeySupport::Ignored`] is type-checked and causes a warning. [`super::raw`] and [`super::checked`] read the
-//! values. An unimplemented key that would restrict something is rejected by [`super::unsupported`], whose tests
-//! classify all such keys.
+//! The key names are those of Consul 1.8 and later, including deprecated names. An unknown key causes an error that
+//! names the key. A key in [`KeySupport::Ignored`] is type-checked and causes a warning. [`super::raw`] and
+//! [`super::checked`] read the values. [`super::unsupported`] rejects restrictive settings that lictor does not
+//! implement, and its tests classify all such keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
@@ -154,7 +154,7 @@ static ROWS: &[Row] = &[
     Row("fleet", Bool, Used, &["allow_proxies", "allow_agent_api", "allow_diagnostics"]),
     // Updates from the hub.
     Row("fleet", List, Used, &["release_keys"]),
-    // Repairs from the hub.
+    // The targets that the hub may reach with `site forward`.
     Row("fleet", List, Used, &["forward"]),
     // The audit log.
     Row("audit", Bool, Used, &["enabled"]),
@@ -168,8 +168,9 @@ static ROWS: &[Row] = &[
     Row("containers", List, Used, &["tags"]),
     // Service discovery by plugins.
     Row("", Any, Used, &["discover"]),
-    // Templates, in consul-template's syntax. consul-template's other blocks apply only together with a template. The
-    // agent needs neither its own address (`consul`) nor query deduplication (`deduplicate`).
+    // Templates, in consul-template's syntax. The other consul-template blocks have an effect only if a template is
+    // defined. The `consul` and `deduplicate` blocks are unnecessary, because the agent knows its own address and needs
+    // no query deduplication.
     Row("", Any, Used, &["template", "templates"]),
     Row("", Any, NotApplicable, &["exec", "template_group", "vault", "wait", "consul", "deduplicate"]),
     // DNS.
@@ -225,7 +226,8 @@ static ROWS: &[Row] = &[
     Row("autopilot", Bool, Used, &["cleanup_dead_servers"]),
     Row("autopilot", Text, Used, &["last_contact_threshold", "server_stabilization_time"]),
     Row("autopilot", Int, Used, &["max_trailing_logs", "min_quorum"]),
-    // Stored and returned but otherwise unused, as in Consul without its enterprise features.
+    // The following autopilot settings are stored and returned, but have no other effect. Consul without its enterprise
+    // features behaves the same way.
     Row("autopilot", Bool, Ignored, &["disable_upgrade_migration"]),
     Row("autopilot", Text, Ignored, &["redundancy_zone_tag", "upgrade_version_tag"]),
     // Gossip.
@@ -237,7 +239,7 @@ static ROWS: &[Row] = &[
     Row("gossip_lan", Int, Used, &["gossip_nodes", "retransmit_mult", "suspicion_mult"]),
     Row("gossip_wan", Text, Ignored, &["gossip_interval=500ms", "probe_interval=5s", "probe_timeout=3s"]),
     Row("gossip_wan", Int, Ignored, &["gossip_nodes=3", "retransmit_mult=4", "suspicion_mult=6"]),
-    // ACLs. Policies are fetched with their tokens and cached for the same time.
+    // ACLs. Policies are fetched together with their tokens, and are cached for as long as those tokens.
     Row(
         "acl",
         Bool,

@@ -1,4 +1,5 @@
-//! The `secret` blocks and `shared_ports`: the parts of [`agent_core::origin::Policy`] that have no other setting.
+//! Reads the `secret` blocks and `shared_ports`. Together with other settings, they make up the
+//! [`agent_core::origin::Policy`].
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -25,7 +26,8 @@ pub struct SharedResources {
 }
 
 impl SharedResources {
-    /// Returns an error for each check whose secret references would keep the agent from starting.
+    /// Returns an error for each check that refers to an unknown secret or has too many secret references. Such a check
+    /// would keep the agent from starting.
     pub fn reference_errors(&self, definitions: &Definitions) -> Vec<String> {
         let policy = Arc::new(Policy { secrets: self.secrets.clone(), ..Policy::default() });
         let view = LocalView { policy, ..LocalView::default() };

@@ -15,14 +15,14 @@ fn testdata(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("src/config/testdata").join(name)
 }
 
-fn load_with(words: &[&str]) -> Result<LoadedConfig, ConfigError> {
+fn load_with_flags(words: &[&str]) -> Result<LoadedConfig, ConfigError> {
     let words: Vec<String> = words.iter().map(|word| (*word).to_owned()).collect();
     load(&goflag::parse(&agent_flags(), &words).expect("the flags of the test are right"))
 }
 
-fn loaded_file(name: &str) -> LoadedConfig {
+fn load_testdata_file(name: &str) -> LoadedConfig {
     let file = testdata(name);
-    load_with(&["-config-file", &file.display().to_string()]).expect("an accepted file")
+    load_with_flags(&["-config-file", &file.display().to_string()]).expect("an accepted file")
 }
 
 fn rejection_message(hcl: &str) -> String {
@@ -50,7 +50,7 @@ fn invalid_configs_are_rejected_with_consuls_messages() {
 
 #[test]
 fn a_server_config_file_is_loaded() {
-    let LoadedConfig { config, warnings, definitions, .. } = loaded_file("accepted/server.hcl");
+    let LoadedConfig { config, warnings, definitions, .. } = load_testdata_file("accepted/server.hcl");
     assert_eq!(warnings, vec!["bootstrap = true: do not enable unless necessary"]);
     assert_eq!((config.identity.node_name.as_str(), config.identity.datacenter.as_str()), ("attic", "office-1"));
     assert_eq!((config.server.enabled, config.server.bootstrap, config.server.raft_multiplier), (true, true, 5));
@@ -68,20 +68,20 @@ fn a_server_config_file_is_loaded() {
 
 #[test]
 fn a_discover_block_is_loaded() {
-    let lan = &loaded_file("accepted/discover.hcl").config.discover["lan"];
+    let lan = &load_testdata_file("accepted/discover.hcl").config.discover["lan"];
     assert_eq!((lan.config.as_str(), lan.policy.checks.len()), (r#"{"services":[{"type":"_ipp._tcp"}]}"#, 1));
 }
 
 #[test]
 fn config_files_from_consul_client_test_suites_are_accepted() {
     for name in ["accepted/go_client.json", "accepted/python_client.json", "accepted/nested_lists.json"] {
-        let loaded = loaded_file(name);
+        let loaded = load_testdata_file(name);
         assert!(loaded.config.network.bind.is_loopback(), "{name}");
     }
 }
 
 #[test]
-fn ignored_keys_cause_a_warning_unless_set_to_the_default() {
+fn an_ignored_key_causes_a_warning_unless_it_has_its_default_value() {
     let text = r#"data_dir = "/x" bind_addr = "127.0.0.1" protocol = 2 raft_protocol = 3
         retry_join_wan = [] autopilot { redundancy_zone_tag = "rack" }"#;
     let document = decode("case.hcl", text, Format::Hcl).expect("known keys");
@@ -138,7 +138,8 @@ fn autopilot_settings_are_parsed_and_validated() {
     }
 }
 
-/// Loads `text` from a file called `name`, saved as UTF-8 with a BOM, as UTF-16 and with CR line endings.
+/// Saves `text` in a file called `name` in three ways: as UTF-8 with a BOM, as UTF-16, and with CR line endings.
+/// Asserts that all three load as the same configuration, and returns that configuration.
 fn load_in_all_encodings(name: &str, text: &str) -> LoadedConfig {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let file = folder.path().join(name);
@@ -147,7 +148,7 @@ fn load_in_all_encodings(name: &str, text: &str) -> LoadedConfig {
     let mut loaded = Vec::new();
     for bytes in [marked.into_bytes(), utf16, text.replace('\n', "\r").into_bytes()] {
         std::fs::write(&file, bytes).expect("a new file");
-        loaded.push(load_with(&["-config-file", &file.display().to_string()]).expect(text));
+        loaded.push(load_with_flags(&["-config-file", &file.display().to_string()]).expect(text));
     }
     assert!(loaded.windows(2).all(|pair| pair[0] == pair[1]), "they say the same");
     loaded.remove(0)
@@ -167,7 +168,8 @@ fn an_unsupported_encoding_is_rejected_with_line_and_column() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let file = folder.path().join("a.hcl");
     std::fs::write(&file, b"data_dir = \"/x\"\nnode_name = \"K\xfcche\"\n").expect("a new file");
-    let refusal = load_with(&["-config-file", &file.display().to_string()]).expect_err("Windows-1252").to_string();
+    let refusal =
+        load_with_flags(&["-config-file", &file.display().to_string()]).expect_err("Windows-1252").to_string();
     let place = "line 2, column 15: byte 0xFC is not UTF-8; save the text as UTF-8";
     assert_eq!(refusal, format!("failed to parse {}: {place}", file.display()));
 }
@@ -294,7 +296,7 @@ fn ipv6_loopback_is_also_bound_unless_addresses_are_configured() {
 #[test]
 fn a_config_directory_is_read_in_order_and_merged() {
     let folder = testdata("folder").display().to_string();
-    let loaded = load_with(&["-config-dir", &folder, "-recursor", "3.3.3.3"]).expect("a good folder");
+    let loaded = load_with_flags(&["-config-dir", &folder, "-recursor", "3.3.3.3"]).expect("a good folder");
     assert_eq!(loaded.config.identity.node_name, "second");
     assert_eq!(loaded.config.identity.node_meta.values().collect::<Vec<_>>(), ["1", "2"]);
     let recursors: Vec<String> = loaded.config.dns.recursors.iter().map(ToString::to_string).collect();
@@ -308,13 +310,13 @@ fn a_config_directory_is_read_in_order_and_merged() {
 fn flags_override_files_and_hcl_fragments_override_flags() {
     let file = testdata("accepted/server.hcl").display().to_string();
     let words = ["-config-file", &file, "-node=flag", "-datacenter=flag", "-hcl", "datacenter = \"fragment\""];
-    let config = load_with(&words).expect("valid").config;
+    let config = load_with_flags(&words).expect("valid").config;
     assert_eq!((config.identity.node_name.as_str(), config.identity.datacenter.as_str()), ("flag", "fragment"));
 }
 
 #[test]
 fn development_mode_needs_no_files() {
-    let config = load_with(&["-dev", "-http-port=18500", "-node-meta", "a:b:c"]).expect("valid").config;
+    let config = load_with_flags(&["-dev", "-http-port=18500", "-node-meta", "a:b:c"]).expect("valid").config;
     assert_eq!((config.dev, config.server.enabled, config.data_dir), (true, true, None));
     assert_eq!((config.log.level, config.server.raft_multiplier), (Level::Debug, 1));
     assert_eq!(
@@ -351,7 +353,7 @@ fn command_line_errors_match_consuls_messages() {
         ),
     ] {
         assert_eq!(
-            load_with(words).map(|_| ()).map_err(|error| error.to_string()),
+            load_with_flags(words).map(|_| ()).map_err(|error| error.to_string()),
             Err(expected.to_owned()),
             "{words:?}"
         );

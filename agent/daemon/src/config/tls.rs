@@ -23,7 +23,7 @@ impl RawTlsSettings<'_> {
         written.next().unwrap_or_default().to_owned()
     }
 
-    /// Reads a boolean setting. If the setting is unset, it is on if any of the legacy keys in `old` is on.
+    /// Reads a boolean setting. An unset setting counts as true if any of the legacy keys in `old` is true.
     fn is_on(&self, name: &str, old: &[&str]) -> bool {
         let keys = [format!("tls.{}.{name}", self.kind), format!("tls.defaults.{name}")];
         let written = keys.iter().find_map(|key| self.document.bool(key));
@@ -59,7 +59,7 @@ fn rpc_limits(reader: &mut Reader<'_>) -> RpcLimits {
 
 fn alternative_names(reader: &mut Reader<'_>, datacenter: &str, domain: &str) -> AlternativeNames {
     let mut names = AlternativeNames { dns_names: reader.document.list("auto_encrypt.dns_san"), addresses: Vec::new() };
-    // Templated config files can produce empty strings.
+    // Drop empty strings, which templated config files can produce.
     names.dns_names.retain(|name| !name.is_empty());
     for text in reader.document.list("auto_encrypt.ip_san").iter().filter(|text| !text.is_empty()) {
         match text.parse() {
@@ -67,8 +67,8 @@ fn alternative_names(reader: &mut Reader<'_>, datacenter: &str, domain: &str) ->
             Err(_) => report_error_once(reader, format!("auto_encrypt.ip_san: {text:?} is not an IP address")),
         }
     }
-    // Check the names only with `auto_encrypt.tls`. Servers often share a config file with their clients, but never
-    // request these names.
+    // Check the names only if `auto_encrypt.tls` is enabled. Servers often share a config file with their clients, but
+    // a server never requests a certificate for these names.
     if reader.document.bool("auto_encrypt.tls") == Some(true) {
         reader.mistakes.extend(names.check(datacenter, domain).err().map(|error| error.to_string()));
     }
@@ -79,7 +79,7 @@ fn alternative_names(reader: &mut Reader<'_>, datacenter: &str, domain: &str) ->
 fn tls13_only(reader: &mut Reader<'_>, written: &RawTlsSettings<'_>) -> bool {
     match written.text("tls_min_version").to_ascii_lowercase().as_str() {
         "tls13" | "tlsv1_3" => true,
-        // Versions older than TLS 1.2 are never negotiated.
+        // An older minimum version is accepted, although versions older than TLS 1.2 are never negotiated.
         "" | "tls10" | "tls11" | "tls12" | "tlsv1_0" | "tlsv1_1" | "tlsv1_2" | "tls_auto" => false,
         other => {
             let mistake = format!("tls_min_version: unknown TLS version {other:?}: use TLSv1_2 or TLSv1_3");

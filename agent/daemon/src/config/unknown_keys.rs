@@ -1,4 +1,4 @@
-//! Hints for unknown settings: where they are written, and what was probably meant.
+//! Hints for unknown settings. A hint gives the setting's file and line, and the key that was probably meant.
 
 use std::fmt;
 use std::sync::LazyLock;
@@ -19,7 +19,7 @@ const TEMPLATE_BLOCKS: [&str; 6] = ["template", "template_group", "exec", "vault
 
 static BLOCKS: LazyLock<Vec<BlockKeys>> = LazyLock::new(block_keys::all);
 
-/// An unknown key. Displays as a hint.
+/// An unknown key. Its `Display` output is the hint for the user.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct UnknownKey {
     file: String,
@@ -60,20 +60,22 @@ impl SourceText<'_> {
         paths.iter().take(HINTS_MAX).map(hint).collect()
     }
 
-    /// Returns the unknown keys in the blocks whose content the schema does not describe.
+    /// Returns the unknown keys in free-form blocks, whose content the schema does not describe.
     pub(super) fn unknown_keys_in_blocks(self) -> Vec<UnknownKey> {
         let Ok(root) = outline::parse(self.text) else { return Vec::new() };
         let mut found = Vec::new();
         for BlockKeys { path, keys, is_exact } in BLOCKS.iter() {
             let fields = fields_at(&root, &path.split('.').collect::<Vec<_>>());
-            found.extend(self.unknown_among(&fields, keys, *is_exact).take(HINTS_MAX));
+            found.extend(self.unknown_keys_in_fields(&fields, keys, *is_exact).take(HINTS_MAX));
         }
         for (name, blocks) in fields_at(&root, &[]) {
-            found.extend(occurrences(blocks).iter().filter_map(|block| self.unknown_in_template_block(name, block)));
+            found.extend(
+                list_items_or_self(blocks).iter().filter_map(|block| self.unknown_in_template_block(name, block)),
+            );
         }
         let entries =
             fields_at(&root, &["config_entries"]).into_iter().filter(|(key, _)| is_same_key(key, "bootstrap"));
-        for entry in entries.flat_map(|(_, entries)| occurrences(entries)) {
+        for entry in entries.flat_map(|(_, entries)| list_items_or_self(entries)) {
             let kind = fields_at(entry, &[]).into_iter().find(|(key, _)| is_same_key(key, "kind"));
             let kind = kind.and_then(|(_, kind)| Value::from(kind.clone()).as_str()?.parse().ok());
             if let Some(kind) = kind {
@@ -84,7 +86,7 @@ impl SourceText<'_> {
         found
     }
 
-    fn unknown_among(
+    fn unknown_keys_in_fields(
         self,
         fields: &[&(String, Node)],
         keys: &[&'static str],
@@ -109,7 +111,7 @@ impl SourceText<'_> {
     fn collect_unknown_in_entry(self, kind: Kind, node: &Node, path: &[&str], found: &mut Vec<UnknownKey>) {
         let fields = fields_at(node, &[]);
         if let Some(keys) = entry::field_names_at(kind, path) {
-            found.extend(self.unknown_among(&fields, &keys, false).take(HINTS_MAX));
+            found.extend(self.unknown_keys_in_fields(&fields, &keys, false).take(HINTS_MAX));
         }
         for (name, value) in fields {
             self.collect_unknown_in_entry(kind, value, &[path, &[name.as_str()]].concat(), found);
@@ -137,15 +139,15 @@ fn closest_key(name: &str, keys: &[&'static str]) -> Option<&'static str> {
     keys.iter().copied().find(|key| is_same_key(key, closest))
 }
 
-/// Returns the items of a list, or a single block.
-fn occurrences(node: &Node) -> &[Node] {
+/// Returns the items of `node` if it is a list. Otherwise returns `node` as the only item.
+fn list_items_or_self(node: &Node) -> &[Node] {
     match &node.content {
         Content::List(items) => items,
         _ => std::slice::from_ref(node),
     }
 }
 
-/// Returns the fields of all blocks at `path`, in which `*` stands for any key, and `a|b` for either key.
+/// Returns the fields of all blocks at `path`. In `path`, `*` matches any key, and `a|b` matches either `a` or `b`.
 fn fields_at<'a>(node: &'a Node, path: &[&str]) -> Vec<&'a (String, Node)> {
     match (&node.content, path.split_first()) {
         (Content::Object(fields), None) => fields.iter().collect(),

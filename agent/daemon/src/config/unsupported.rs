@@ -1,6 +1,6 @@
 //! Rejects restrictive settings that lictor does not implement.
 //!
-//! Other settings without effect only cause a warning. The tests classify every setting without effect.
+//! Any other setting that has no effect only causes a warning. The tests classify every setting that has no effect.
 
 use agent_compat::duration;
 use agent_compat::go::error_list;
@@ -13,7 +13,7 @@ use super::{Config, ConfigError};
 /// Consul's default limit on the age of a server's data. A server with older data refuses to rejoin.
 const REJOIN_AGE_DEFAULT_NS: i64 = 168 * duration::HOUR;
 
-/// The settings that can be rejected. Each has the reference manual's description of when it is rejected.
+/// The settings that can be rejected. Each is paired with the reference manual's wording of when it is rejected.
 pub(crate) const REJECTED_SETTINGS: [(&str, &str); 9] = [
     ("partition", "unless it is `default`"),
     ("segment", "unless it is empty"),

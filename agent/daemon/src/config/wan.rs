@@ -6,7 +6,7 @@ use agent_cluster::wan::fleet::FleetSettings;
 use agent_compat::duration;
 use agent_core::acl::rules::{RuleSyntax, parse, unknown_resource_warning, validate};
 use agent_core::auto_join::provider_name;
-use agent_core::ca::invitation::{self, Invitation, check_addresses, check_can_be_site_of};
+use agent_core::ca::invitation::{self, Invitation, check_addresses, check_site_eligibility};
 use agent_core::fleet::PinnedCa;
 use agent_core::replication::keys::{Rule, check};
 use agent_runtime::interfaces::Interface;
@@ -14,7 +14,7 @@ use agent_runtime::interfaces::Interface;
 use super::address;
 use super::build::Reader;
 use super::checked::Wan;
-use super::fallback::Fallbacks;
+use super::fallback::AddressFallbacks;
 use super::gossip::{allowed_cidrs, expanded_join_addresses, read_single_local_address};
 use super::raw::Document;
 
@@ -22,8 +22,8 @@ use super::raw::Document;
 pub(super) fn read_wan_settings(reader: &mut Reader<'_>, host: &[Interface]) -> Wan {
     let mut join =
         ["start_join_wan", "retry_join_wan"].map(|key| expanded_join_addresses(reader.document, key, host)).concat();
-    // Drop auto-join entries; a warning is issued for them instead. Such entries may contain credentials, which a
-    // failed join would write to the log.
+    // Drop auto-join entries, which only cause a warning. They may contain credentials, and a failed join would write
+    // those credentials to the log.
     join.retain(|entry| provider_name(entry).is_none());
     let datacenter = reader.document.text("datacenter").unwrap_or("dc1");
     let primary = reader.document.text("primary_datacenter").unwrap_or_default();
@@ -37,7 +37,7 @@ pub(super) fn read_wan_settings(reader: &mut Reader<'_>, host: &[Interface]) -> 
                     .to_owned())
             }
             Ok(invitation) => {
-                check_can_be_site_of(&invitation.datacenter, datacenter, primary).map_err(|error| error.to_string())
+                check_site_eligibility(&invitation.datacenter, datacenter, primary).map_err(|error| error.to_string())
             }
         };
         if let Err(mistake) = checked {
@@ -119,12 +119,13 @@ fn read_replication_rules(reader: &mut Reader<'_>) -> Vec<Rule> {
     rules
 }
 
-/// Returns the advertised WAN address, which may be a NAT address. An expression that matches nothing on an offline
-/// host is ignored.
+/// Returns the advertised WAN address, which may be a NAT address. An offline host ignores the setting if its value is
+/// an address expression that matches no address.
 fn read_wan_advertise_address(reader: &mut Reader<'_>, host: &[Interface]) -> Option<IpAddr> {
     let keys = ["advertise_addr_wan", "advertise_addr_wan_ipv4", "advertise_addr_wan_ipv6"];
     let written = keys.iter().find_map(|key| Some((*key, reader.document.text(key).filter(|text| !text.is_empty())?)));
-    let (key, text) = written.filter(|(key, text)| !Fallbacks::for_host(host).is_unresolved_expression(key, text))?;
+    let (key, text) =
+        written.filter(|(key, text)| !AddressFallbacks::for_host(host).is_unresolved_expression(key, text))?;
     let found = address::parse_single_ip(key, text, host);
     found.map_err(|error| reader.mistakes.push(error.to_string().trim_end().to_owned())).ok()
 }

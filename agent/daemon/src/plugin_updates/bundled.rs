@@ -1,7 +1,8 @@
-//! Finds a bundled plugin by name in the directory that packages and images install.
+//! Finds a bundled plugin by name in the plugin directory. lictor's packages and container images install that
+//! directory.
 //!
-//! The directory is part of the agent's installation, so its precompiled files are trusted like the file in a plugin
-//! block's `path`.
+//! The directory is part of the agent's installation. The agent therefore trusts the precompiled files there, just as
+//! it trusts the file named by a plugin block's `path`.
 
 use std::io;
 use std::path::Path;
@@ -21,7 +22,7 @@ pub const DEFAULT_DIRECTORY: &str = "/usr/lib/lictor/plugins";
 /// The plugins of the running release take precedence over those in `directory`.
 ///
 /// # Errors
-/// A file exists, but no file is usable.
+/// At least one of the files exists, but none of them is usable.
 pub fn find(directory: &Path, name: &str, platform: &Platform) -> io::Result<Option<Offer>> {
     let released = Handover::current().and_then(Handover::plugins);
     match released.map(|released| find_in(&released, name, platform)).transpose()?.flatten() {
@@ -33,7 +34,7 @@ pub fn find(directory: &Path, name: &str, platform: &Platform) -> io::Result<Opt
 fn find_in(directory: &Path, name: &str, platform: &Platform) -> io::Result<Option<Offer>> {
     let extensions =
         [format!("{}.cwasm", platform.architecture), "wasm".to_owned(), format!("{PORTABLE_TARGET}.cwasm")];
-    // Cargo replaces hyphens: the package `http-json` is built as `http_json.wasm`.
+    // Also try the name with underscores, because Cargo builds the package `http-json` as `http_json.wasm`.
     let stems = [name.to_owned(), name.replace('-', "_")];
     let mut first_error = None;
     for (extension, stem) in extensions.iter().flat_map(|extension| stems.iter().map(move |stem| (extension, stem))) {

@@ -1,7 +1,7 @@
 //! The update loop of one plugin: feeds versions to the rollout state machine and executes its outputs.
 //!
-//! Compilation and trials run in separate tasks, so a newer version is noticed meanwhile. An activation or a rejection is
-//! saved before it becomes visible. Dropping the future stops the loop.
+//! Compilation and trials run in separate tasks, so the loop can notice a newer version while they run. An activation
+//! or a rejection is saved before it becomes visible. Dropping the future stops the loop.
 
 mod start;
 
@@ -33,14 +33,14 @@ struct UpdateLoop {
     saved: SavedState,
     /// The fingerprint of the agent version, platform and plugin settings. A rejection is saved with this fingerprint.
     conditions: Digest,
-    /// Whether the active version was restored from the data directory, with no offer from the source since then.
+    /// Whether the active version was restored from the data directory. Reset when the source offers a version.
     is_restored: bool,
     /// The files of the candidate version, until that version is activated or rejected.
     offered: Option<Offer>,
     /// The candidate, once it is loaded.
     candidate: Option<LoadedOffer>,
     work: JoinSet<TaskResult>,
-    /// When to restart the loop, because a version failed to load for a temporary reason.
+    /// When to restart the loop. Set after a version fails to load for a temporary reason.
     retry_at: Option<Instant>,
 }
 
@@ -115,7 +115,8 @@ impl UpdateLoop {
         let digest = offer.version.digest;
         (self.is_restored, self.saved.is_removed) = (false, false);
         if self.rollout.active_version() == Some(&digest) {
-            // The same version may have a new signature, or variants for another engine.
+            // Save the active version again, because the offer may have a new signature, or variants for another
+            // engine.
             self.saved.active = Some(offer.version.clone());
             self.save(Some(&offer)).await;
             self.slot.update_state(|state| state.source = offer.source());

@@ -1,7 +1,7 @@
 //! Plugin updates: finds new versions, tests them alongside the active version, activates them and saves the outcome.
 //!
-//! [`run_update_loop`] is the loop of one plugin. It takes versions from a `source`, and keeps the last good version and the last
-//! rejection in the `store`. The rules are in [`agent_core::plugin`].
+//! [`run_update_loop`] is the loop of one plugin. It takes versions from a `source`, and keeps the last good version
+//! and the last rejection in the `store`. The rules are in [`agent_core::plugin`].
 
 pub mod bundled;
 mod follow;
@@ -27,7 +27,7 @@ use tokio::task::JoinSet;
 
 use store::Store;
 
-/// The platform of an agent with this value of `plugin_compile`.
+/// Returns this agent's platform. `may_compile` is the value of the `plugin_compile` setting.
 pub fn platform(may_compile: bool) -> Platform {
     Platform { compiles: PLATFORM.compiles && may_compile, ..PLATFORM }
 }

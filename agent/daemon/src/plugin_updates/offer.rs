@@ -1,4 +1,4 @@
-//! A plugin version together with its files, and the step that verifies and loads one of the files.
+//! Defines an offer (a plugin version with its files), and verifies and loads one of those files.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -19,7 +19,7 @@ use flate2::write::DeflateEncoder;
 
 use super::Deps;
 
-/// The error message for a component on an agent without a compiler.
+/// The error message for an agent that has no compiler and is given a WebAssembly component.
 pub(super) const NO_COMPILER_MESSAGE: &str =
     "this agent does not compile plugins (edge binary, or plugin_compile = false)";
 
@@ -98,7 +98,7 @@ pub fn compress(code: &[u8]) -> Vec<u8> {
     encoder.write_all(code).and_then(|()| encoder.finish()).expect("writing to memory cannot fail")
 }
 
-/// Reads up to the size limit of a plugin file.
+/// Reads all of `reader`. Fails if the content exceeds the size limit for a plugin file.
 pub(super) fn read_bounded(reader: impl Read) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     reader.take(COMPILED_BYTES_MAX + 1).read_to_end(&mut bytes)?;

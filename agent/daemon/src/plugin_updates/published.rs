@@ -46,8 +46,8 @@ pub(super) struct StoreSource {
 }
 
 impl StoreSource {
-    /// Creates a source that watches one version of a plugin. If `pinned` is set, this is the version with that digest.
-    /// Otherwise it is the version that the plugin's KV key selects.
+    /// Creates a source that watches one version of a plugin: the version with the digest `pinned` if that is set, or
+    /// else the version selected by the plugin's KV key.
     pub(super) fn new(deps: &Deps, name: &str, pinned: Option<Digest>) -> StoreSource {
         let (fetcher, platform) = (Arc::clone(&deps.fetcher), deps.plugins.options().platform);
         let watch = |name: &str| {

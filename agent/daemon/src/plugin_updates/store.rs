@@ -48,11 +48,11 @@ impl Store {
         Store { directory: data_dir.map(Directory::new), states: Arc::default() }
     }
 
-    /// The state that applies to a plugin block. `conditions` is the block's fingerprint.
+    /// Returns the saved state that applies to a plugin block. `conditions` is the block's fingerprint.
     pub(super) async fn state(&self, name: &str, origin: &str, conditions: &Digest) -> SavedState {
         if let Some(state) = self.states.lock().await.get(name) {
-            // The saved state is discarded when a plugin moves between the hub and the node's own configuration. See
-            // [`Origin::is_hub`].
+            // Discard the saved state if the plugin's declaration has moved from the hub to the node's own
+            // configuration, or the reverse. See [`Origin::is_hub`].
             return match (state.origin == HUB_ORIGIN) == (origin == HUB_ORIGIN) {
                 true => state.clone().adjusted_for_reload(origin, conditions),
                 false => SavedState::new(origin),
@@ -109,7 +109,7 @@ impl Store {
     }
 }
 
-/// The `plugins` directory in the data directory. All methods block.
+/// The `plugins` directory in the data directory. All methods perform blocking I/O.
 #[derive(Clone)]
 pub(super) struct Directory(PathBuf);
 
@@ -141,7 +141,7 @@ impl Directory {
             if self.read_verified_file(name, &artifact.digest).is_err() {
                 let path = self.files_path(name).join(artifact.digest.hex());
                 replace_secret(&path, file).map_err(|error| add_file_name_to_error(&path, &error))?;
-                // The plugin's directory may be new.
+                // Sync the parent directory, because the plugin's directory may be new.
                 File::open(self.0.join("active"))?.sync_all()?;
             }
         }
@@ -179,7 +179,7 @@ fn decode(path: &Path, content: io::Result<Vec<u8>>) -> io::Result<Option<SavedS
     }
 }
 
-/// The entries of a directory whose names, without extensions, are not in `names`.
+/// Returns the entries of `directory` that are not listed in `names`. File extensions are ignored in the comparison.
 fn unlisted_entries(directory: &Path, names: &BTreeSet<String>) -> io::Result<Vec<PathBuf>> {
     let entries = match fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),

@@ -1,5 +1,5 @@
-//! Trial runs: compares the results of a candidate version with the results of the active version. The results have no
-//! other effect.
+//! Trial runs, which compare the results of a candidate version with those of the active version. The results are used
+//! only for this comparison.
 
 use std::sync::Arc;
 
@@ -55,7 +55,7 @@ impl Trial {
             let Some(run) = CheckRunParameters::of(spec) else { continue };
             let before = serving.run(slot, &run).await.0.map(|outcome| outcome.status);
             let after = candidate.run(slot, &run).await.0.map(|outcome| outcome.status);
-            if let Some(fault) = rollout::check_rejection_reason(run.check, before, after) {
+            if let Some(fault) = rollout::health_check_rejection_reason(run.check, before, after) {
                 return Some(fault);
             }
         }
@@ -78,7 +78,8 @@ impl Trial {
     }
 }
 
-/// The reason to reject a candidate that lacks one of the active version's plugin kinds.
+/// Returns a reason to reject the candidate if it does not implement every plugin kind that the active version
+/// implements.
 pub(super) fn describe_missing_plugin_kind(active: &LoadedVersion, candidate: &LoadedVersion) -> Option<String> {
     let is_lost = |world: &World| active.plugin.supports(*world) && !candidate.plugin.supports(*world);
     let kind = World::ALL.into_iter().find(is_lost)?.name();

@@ -85,7 +85,8 @@ impl Installation<'_> {
         if let Some(version) = state.and_then(|state| state.active).filter(Version::is_published) {
             return self.check_version(&version, |digest| directory.read_verified_file(name, digest)).map(|()| true);
         }
-        // An agent of version 0.6, or an agent that could not load any plugin version, has only its download cache.
+        // Fall back to the download cache. An agent has no saved version if it ran lictor 0.6, or if it could not load
+        // any version of the plugin.
         let cache = PluginDiskCache::new(data_dir);
         let record = cache.peek_cached_record(name).and_then(|body| PublishedPlugin::read(body.into()).ok());
         let selected = record.as_ref().and_then(|record| match origin {

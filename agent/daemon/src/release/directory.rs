@@ -1,6 +1,7 @@
-//! `DATA_DIR/releases`: the node's record, and one directory for each release. All functions block.
+//! `DATA_DIR/releases`, which contains the node's release record and one directory for each release. All functions
+//! block.
 //!
-//! A supervisor of an older version reads this layout, so it never changes.
+//! This layout must never change, because a supervisor of an older version may read it.
 
 use std::fs::{self, DirBuilder, File};
 use std::io;
@@ -12,7 +13,7 @@ use agent_core::fleet::release::{Record, ReleaseRef};
 use agent_runtime::durable_file;
 use serde::{Deserialize, Serialize};
 
-/// The record and its copy. Losing both would let a hub replay old releases.
+/// The file names of the release record and its copy. If a node lost both files, a hub could replay old releases.
 const RECORD_FILES: [&str; 2] = ["record.json", "record-copy.json"];
 
 /// The directory of a node's releases.
@@ -52,12 +53,13 @@ impl ReleaseDirectory {
         create_private_directory(&self.0)?;
         durable_file::replace_secret(&path, &json)
             .map_err(|error| durable_file::add_file_name_to_error(&path, &error))?;
-        // The new record is in effect now, so the caller must not be told that the write has failed.
+        // Ignore a failure to write the copy. The new record is already in effect, so the caller must not receive an
+        // error.
         let _ = durable_file::replace_secret(&copy, &json);
         Ok(())
     }
 
-    /// Deletes the directories of all other releases.
+    /// Deletes the directory of every release that is not in `releases`.
     pub fn keep_only(&self, releases: &[Digest]) -> io::Result<()> {
         let Ok(entries) = fs::read_dir(&self.0) else { return Ok(()) };
         for entry in entries {
@@ -71,7 +73,7 @@ impl ReleaseDirectory {
     }
 }
 
-/// Creates a directory and its missing parents, so that they survive a power cut.
+/// Creates a directory and its missing parents, and syncs them to disk so that they survive a power cut.
 pub(super) fn create_private_directory(path: &Path) -> io::Result<()> {
     let Some(parent) = path.parent().filter(|_| !path.is_dir()) else { return Ok(()) };
     create_private_directory(parent)?;
@@ -84,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_damaged_record_is_replaced_by_its_copy() {
+    fn the_backup_copy_is_loaded_if_the_primary_record_file_is_damaged() {
         let data_dir = tempfile::tempdir().unwrap();
         let directory = ReleaseDirectory::in_data_dir(data_dir.path());
         let record: Record = serde_json::from_str(r#"{"Sequences": {"Agent": 7, "Config": 3}}"#).unwrap();

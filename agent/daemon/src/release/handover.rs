@@ -1,7 +1,8 @@
-//! What a supervisor tells the agent that it starts. The two can have different versions, so fields are only added.
+//! The instructions that a supervisor passes to the agent process that it starts. The supervisor and the agent can have
+//! different versions, so fields may be added but never changed or removed.
 //!
-//! The handover is an environment variable. The agent's standard input is a
-//! datagram socket, on which it sends the notifications of `sd_notify(3)`.
+//! The instructions are passed in an environment variable. The agent's standard input is a datagram socket, on which
+//! the agent sends `sd_notify(3)` notifications to the supervisor.
 
 use std::ffi::OsString;
 use std::io;
@@ -20,7 +21,7 @@ use tokio::process::Command;
 use super::VERSION;
 use super::directory::ReleaseDirectory;
 
-const VARIABLE: &str = "LICTOR_SUPERVISOR";
+const HANDOVER_ENV_VAR: &str = "LICTOR_SUPERVISOR";
 
 /// The exit code with which an agent asks its supervisor for a restart. It is `EX_TEMPFAIL` of `sysexits.h`.
 pub(crate) const RESTART_EXIT_CODE: u8 = 75;
@@ -29,31 +30,33 @@ pub(crate) const RESTART_EXIT_CODE: u8 = 75;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct Handover {
-    /// The ID of the process that gives the instructions. The agent's own children inherit the variable, and ignore it.
+    /// The supervisor's process ID. The agent's child processes inherit the environment variable too. They ignore the
+    /// variable, because this ID does not match the ID of their parent.
     parent: u32,
     pub(super) installed_binary: PathBuf,
     pub(super) installed_version: String,
     pub(super) directory: ReleaseDirectory,
     pub(super) launch: Launch,
-    /// How often the agent must show that it is alive.
+    /// How often the agent must send a heartbeat to the supervisor.
     pub(super) heartbeat_interval: Duration,
-    /// How the supervisor's previous agent has failed.
+    /// Why the supervisor's previous agent process failed, if it did.
     pub(super) previous_failure: Option<String>,
 }
 
 impl Handover {
-    /// The instructions of this process, if it has a supervisor.
+    /// Returns the instructions that this process received from its supervisor, or `None` if it has no supervisor.
     pub fn current() -> Option<&'static Handover> {
         static CURRENT: OnceLock<Option<Handover>> = OnceLock::new();
-        let read = || serde_json::from_str::<Handover>(&std::env::var(VARIABLE).ok()?).ok();
+        let read = || serde_json::from_str::<Handover>(&std::env::var(HANDOVER_ENV_VAR).ok()?).ok();
         CURRENT.get_or_init(|| read().filter(|handover| handover.parent == parent_id())).as_ref()
     }
 
-    /// Describes this process as the installed binary, which runs no release.
+    /// Returns a handover that describes this process as the installed binary, with no release selected.
     pub(super) fn of_installed_binary(directory: ReleaseDirectory) -> Handover {
         Handover {
             parent: 0,
-            // Without a path, only starting the installed binary fails.
+            // If the path is unknown, use an empty path. That causes an error only if the installed binary has to be
+            // started.
             installed_binary: std::env::current_exe().unwrap_or_default(),
             installed_version: VERSION.to_owned(),
             directory,
@@ -73,29 +76,30 @@ impl Handover {
         self.launch.selection.agent.as_ref().map(|release| self.directory.plugins(release))
     }
 
-    /// The command that starts the launch's binary with this process's arguments, in a new process group.
+    /// Returns a command that starts the binary selected by `launch`, with this process's arguments and in a new
+    /// process group.
     pub(super) fn command(&self) -> io::Result<Command> {
         let released = self.launch.selection.agent.as_ref().map(|release| self.directory.binary(release));
         let mut command = Command::new(released.as_ref().unwrap_or(&self.installed_binary));
         let mut arguments = std::env::args_os();
         command.arg0(arguments.next().unwrap_or_else(|| OsString::from("lictor"))).args(arguments);
-        command.env(VARIABLE, serde_json::to_string(&Handover { parent: std::process::id(), ..self.clone() })?);
+        command.env(HANDOVER_ENV_VAR, serde_json::to_string(&Handover { parent: std::process::id(), ..self.clone() })?);
         command.env_remove("NOTIFY_SOCKET").process_group(0).kill_on_drop(true);
         Ok(command)
     }
 
-    /// Ties this process to its supervisor, and returns the connection to it.
+    /// Arranges for this process to be killed when its supervisor exits. Returns the connection to the supervisor.
     pub fn attach(&self) -> io::Result<ServiceManager> {
-        // An orphan would keep the ports and the data directory from the next supervisor.
+        // An orphaned agent would hold the ports and the data directory, so the next supervisor could not use them.
         set_parent_process_death_signal(Some(Signal::KILL))?;
         if let Some(failure) = &self.previous_failure {
             agent_runtime::crash_log::set_exit_reason(failure);
         }
-        ServiceManager::on_standard_input(self.heartbeat_interval)
+        ServiceManager::via_stdin_socket(self.heartbeat_interval)
     }
 }
 
-/// Continues a sentence about a binary that has ended.
+/// Describes how a process ended, as a phrase without a subject, such as "exited with status 1".
 pub(super) fn describe_exit(status: ExitStatus) -> String {
     match (status.code(), status.signal()) {
         (Some(code), _) => format!("exited with status {code}"),
@@ -103,7 +107,7 @@ pub(super) fn describe_exit(status: ExitStatus) -> String {
     }
 }
 
-/// Continues a sentence about a binary that could not be started.
+/// Describes why a binary could not be started, as a phrase without a subject: "could not be executed: ...".
 pub(super) fn describe_spawn_error(error: &io::Error) -> String {
     match error.kind() {
         io::ErrorKind::PermissionDenied => "could not be executed: mount the data directory without noexec".to_owned(),

@@ -26,24 +26,27 @@ const FLAVOR: &str = if cfg!(feature = "compiler") { "full" } else { "edge" };
 pub(super) struct DiskInstallation {
     pub handover: Handover,
     pub platform: String,
-    /// `plugin_dir`.
+    /// The value of the `plugin_dir` setting.
     pub installed_plugins: PathBuf,
     is_permitted: bool,
-    /// Held during each file operation, which continues on its thread when its caller is canceled.
+    /// Held during each file operation. An operation continues on its thread even if its caller is canceled, so the
+    /// next operation must wait for this lock.
     lock: Arc<Mutex<()>>,
     restart: Arc<Notify>,
 }
 
-/// Prepares the updater of this process. It signals `restart` when the agent must restart. Blocks.
+/// Prepares the dependencies of this process's updater, which signals `restart` when the agent must restart. Performs
+/// blocking I/O.
 ///
 /// # Errors
-/// This binary is on trial, and would make the data unreadable for the previous version.
+/// This binary is running as a trial release, and would write data that the previous version cannot read.
 pub(crate) fn update_dependencies(config: &Config, restart: Arc<Notify>) -> Result<UpdateDependencies, String> {
     let is_permitted = !config.release_keys.is_empty();
     let directory = ReleaseDirectory::in_data_dir(&config.data_dir.clone().unwrap_or_default());
     let record = if is_permitted { directory.load_record() } else { Record::default() };
-    // A version that changes the layout must replace this check: it writes the old layout during its trial. Formats
-    // above the base format follow the feature level, which does not rise during a trial.
+    // If a future version changes the disk layout, that version must replace this check, and must keep writing the old
+    // layout during its trial. Checking the base format is enough: higher formats require a higher feature level, and
+    // the level does not rise during a trial.
     if config.server.enabled
         && record.trial.as_ref().is_some_and(|it| it.compatibility.disk_format < BASE_FORMAT_VERSION)
     {
@@ -68,7 +71,7 @@ pub(crate) fn update_dependencies(config: &Config, restart: Arc<Notify>) -> Resu
 }
 
 impl DiskInstallation {
-    /// Runs a file operation on a blocking thread, after all earlier ones.
+    /// Runs a file operation on a blocking thread, after all earlier operations have finished.
     pub async fn on_disk<T: Send + 'static>(
         &self,
         work: impl FnOnce(&ReleaseDirectory) -> io::Result<T> + Send + 'static,
@@ -87,7 +90,7 @@ impl Installation for DiskInstallation {
     ) -> BoxFuture<'a, Result<(), StageError>> {
         Box::pin(async move {
             self.install_files(api, candidate).await?;
-            self.try_binary(&candidate.selection, timeout).await
+            self.validate_with_selected_binary(&candidate.selection, timeout).await
         })
     }
 

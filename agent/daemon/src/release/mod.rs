@@ -9,7 +9,8 @@
 //! directory.rs     the record and the installed files in the data directory
 //! ```
 //!
-//! The installed binary is never written. It supervises only while the node has a release, and is the agent otherwise.
+//! An update never overwrites the installed binary. While the node has a release, the installed binary runs as the
+//! supervisor. Otherwise it runs as the agent.
 
 mod directory;
 pub(crate) mod handover;

@@ -1,7 +1,9 @@
-//! Downloads and installs the files of a release, and tries its binary while the current agent keeps running.
+//! Downloads and installs the files of a release, and test-runs the release's binary while the current agent keeps
+//! running.
 //!
-//! A file gets its name only after it has been verified and synced, so staging can be interrupted at any point and
-//! repeated. Content that the node already has is copied or used as the base of a delta.
+//! A file gets its final name only after it has been verified and synced, so staging can be interrupted at any point
+//! and repeated. If the node already has a file's content, staging copies the local file. A local file can also serve
+//! as the base of a delta.
 
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Read};
@@ -27,10 +29,10 @@ use super::handover::{Handover, describe_exit, describe_spawn_error};
 use super::installation::DiskInstallation;
 use crate::release_package::unpack;
 
-/// The disk space that an update leaves to the agent's own data.
-const RESERVED_BYTES: u64 = 16 << 20;
+/// The disk space that an update must leave free for the agent's own data.
+const FREE_DISK_BYTES_MIN: u64 = 16 << 20;
 
-/// The longest time that a binary gets to validate the configuration.
+/// The time limit for a release's binary to validate the configuration.
 const VALIDATION_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// How much of a failed validation's output is reported.
@@ -42,13 +44,14 @@ const BUFFER_BYTES: usize = 64 << 10;
 struct MissingFile {
     path: PathBuf,
     content: BlobRef,
-    /// The download; `None` if `local` has the content itself.
+    /// The package to download, or `None` if `local` already has the complete content.
     package: Option<Package>,
     /// The file to copy, or the base of a delta.
     local: Option<PathBuf>,
 }
 
-/// A package is verified before it is decoded, so invalid data is the fault of the release.
+/// Classifies an I/O error during staging. Each package is verified before it is decoded, so an invalid-data error
+/// means that the release itself is unusable.
 fn stage_error(error: io::Error) -> StageError {
     use io::ErrorKind::{InvalidData, InvalidInput, UnexpectedEof, Unsupported};
     match error.kind() {
@@ -77,8 +80,8 @@ impl DiskInstallation {
             download_bytes += blob.size.saturating_sub(stored_bytes(api, blob).await);
         }
         let needed = download_bytes + missing.iter().map(|file| file.content.size).sum::<u64>();
-        if needed > 0 && needed + RESERVED_BYTES > available {
-            let (needed, available) = ((needed + RESERVED_BYTES).div_ceil(1 << 20), available >> 20);
+        if needed > 0 && needed + FREE_DISK_BYTES_MIN > available {
+            let (needed, available) = ((needed + FREE_DISK_BYTES_MIN).div_ceil(1 << 20), available >> 20);
             return Err(StageError::Shortage(format!(
                 "the data directory needs {needed} MiB free, and has {available} MiB"
             )));
@@ -100,7 +103,7 @@ impl DiskInstallation {
         Ok(())
     }
 
-    /// Returns the files of the assigned releases, each with its place.
+    /// Returns the files of the assigned releases, each with its destination path.
     fn files_of(&self, Candidate { selection, manifests }: &Candidate) -> Vec<(PathBuf, ReleaseFile)> {
         let (directory, mut files) = (&self.handover.directory, Vec::new());
         let build = manifests.agent.as_ref().and_then(|manifest| manifest.builds.get(&self.platform));
@@ -114,9 +117,13 @@ impl DiskInstallation {
         files
     }
 
-    /// Lets the selected binary validate the configuration with the selected fragment. Most bad releases fail here,
-    /// without a restart.
-    pub(super) async fn try_binary(&self, selection: &Selection, timeout: Duration) -> Result<(), StageError> {
+    /// Runs the selected binary with `-validate`, to check the configuration together with the selected config
+    /// fragment. Most bad releases fail this check, before the agent is restarted.
+    pub(super) async fn validate_with_selected_binary(
+        &self,
+        selection: &Selection,
+        timeout: Duration,
+    ) -> Result<(), StageError> {
         let mut handover: Handover = self.handover.clone();
         handover.launch = Launch { selection: selection.clone(), ..Launch::default() };
         let mut command = handover.command().map_err(stage_error)?;
@@ -141,7 +148,8 @@ impl DiskInstallation {
         if status.success() {
             return Ok(());
         }
-        // The output can quote the node's own configuration, so it stays in the node's log.
+        // The output can quote the node's own configuration, so write it only to the node's log and omit it from the
+        // error.
         tracing::warn!(output = ?String::from_utf8_lossy(&output), "release: the new agent rejects the configuration");
         Err(StageError::Unusable(format!("{} when it validated the configuration", describe_exit(status))))
     }
@@ -177,7 +185,7 @@ impl MissingFile {
         create_private_directory(directory)?;
         let draft = directory.join(".draft");
         let result = self.write(&draft, package).and_then(|()| fs::rename(&draft, &self.path));
-        // A draft that stays behind would prolong a shortage of disk space.
+        // Delete the draft on failure, because a leftover draft would prolong a shortage of disk space.
         result.inspect_err(|_| _ = fs::remove_file(&draft))?;
         File::open(directory)?.sync_all()
     }

@@ -1,7 +1,8 @@
-//! The installed binary as the parent of a release's agent. The rules are in [`Supervisor`].
+//! The supervisor: the installed binary runs a release's agent as its child process. The rules are in [`Supervisor`].
 //!
-//! The supervisor stays the service's main process. It forwards signals to the agent, and the agent's notifications to
-//! the service manager. It has one thread and does only small file operations, so it performs them inline.
+//! The supervisor remains the service's main process. It forwards signals to the agent, and forwards the agent's
+//! notifications to the service manager. The supervisor has one thread and its file operations are small, so it
+//! performs them inline.
 
 use std::fs::File;
 use std::io;
@@ -28,15 +29,17 @@ use crate::config::Config;
 /// The delay before a failed agent is started again.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 
-/// The agent sends this many heartbeats in the time for which it may be silent.
-const HEARTBEATS_PER_LIMIT: u32 = 4;
+/// The number of heartbeats that the agent sends within the silence limit. The supervisor kills an agent that sends
+/// nothing for that long.
+const HEARTBEATS_PER_SILENCE_LIMIT: u32 = 4;
 
-/// A node that has a release, so that this process must supervise instead of being the agent.
+/// Indicates that the node has a release, so this process must run as the supervisor instead of as the agent.
 pub(crate) struct Supervision(ReleaseDirectory);
 
 impl Supervision {
-    /// Returns `None` if this process is the agent. Removing `fleet.release_keys` returns a node to its installed
-    /// version. Blocks.
+    /// Returns `None` if this process should run as the agent. The process always runs as the agent if
+    /// `fleet.release_keys` is not set, so removing that setting reverts a node to its installed version. Performs
+    /// blocking I/O.
     pub fn if_needed(config: &Config) -> Option<Supervision> {
         let is_permitted = !config.release_keys.is_empty() && Handover::current().is_none();
         let directory = ReleaseDirectory::in_data_dir(config.data_dir.as_deref().filter(|_| is_permitted)?);
@@ -60,7 +63,7 @@ impl Supervision {
     }
 }
 
-/// The end of one agent process.
+/// How one agent process ended.
 enum Outcome {
     /// The agent has stopped on request, with this exit code.
     Stopped(u8),
@@ -76,7 +79,8 @@ struct AgentProcess {
     /// The last notification other than a heartbeat.
     state: Option<State>,
     is_asked_to_stop: bool,
-    /// Whether a reload waits for the agent to be ready. The signal would kill an agent that has no handler yet.
+    /// Whether a reload is deferred until the agent is ready. `SIGHUP` would kill an agent that has not installed its
+    /// signal handler yet.
     has_pending_reload: bool,
 }
 
@@ -113,9 +117,9 @@ impl SupervisorLoop {
             let title = self.handover.launch.selection.title();
             eprintln!("==> {title} {reason}");
             self.handover.previous_failure = Some(format!("{reason} while it ran {title}"));
-            // The failure must be on the disk before a stop or a power cut can intervene.
+            // Store the failure immediately, so that a stop or a power cut before the restart cannot lose it.
             self.store_if_changed(&mut record);
-            if !may_continue || !self.pause().await {
+            if !may_continue || !self.wait_before_restart().await {
                 return 1;
             }
         }
@@ -126,14 +130,15 @@ impl SupervisorLoop {
         if !self.store_if_changed(record) {
             self.handover.launch = self.rules.next_launch(record);
         }
-        self.handover.heartbeat_interval = Supervisor::silence_limit(record, true) / HEARTBEATS_PER_LIMIT;
-        // The service manager must not end a start that the supervisor is timing itself.
+        self.handover.heartbeat_interval = Supervisor::silence_limit(record, true) / HEARTBEATS_PER_SILENCE_LIMIT;
+        // Report readiness before the agent has started, so that the service manager's start timeout does not apply.
+        // The supervisor enforces its own timeout for this start.
         if self.handover.launch.mode == LaunchMode::Trial || self.handover.previous_failure.is_some() {
             self.manager.notify_state(State::Ready);
         }
     }
 
-    /// Returns whether the record is on the disk. Otherwise its trial has ended.
+    /// Stores `record` if it has changed. If the write fails, marks the record's trial as failed and returns `false`.
     fn store_if_changed(&self, record: &mut Record) -> bool {
         let directory = &self.handover.directory;
         if *record != directory.load_record()
@@ -147,7 +152,7 @@ impl SupervisorLoop {
     }
 
     /// Waits before a restart. Returns false if the service is stopped meanwhile.
-    async fn pause(&mut self) -> bool {
+    async fn wait_before_restart(&mut self) -> bool {
         tokio::select! {
             biased;
             signal = self.signals.next() => signal == Signal::HUP,
@@ -175,7 +180,7 @@ impl SupervisorLoop {
                 Event::Notified(state) => state.into_iter().for_each(|state| agent.note(state, &self.manager)),
                 Event::Signaled(signal) => agent.forward(signal),
                 Event::Exited(status) => {
-                    // The runtime may not have noticed the last notifications yet.
+                    // Drain the socket directly, because tokio may not have noticed the agent's last notifications yet.
                     while let Ok((length, _)) = recv(&agent.notifications, &mut message[..], RecvFlags::DONTWAIT) {
                         State::parse(&message[..length]).into_iter().for_each(|state| agent.note(state, &self.manager));
                     }
@@ -183,7 +188,8 @@ impl SupervisorLoop {
                 }
                 Event::Beat => self.manager.notify_state(State::Beat),
                 Event::Deadline => {
-                    // The agent may have proven or confirmed its trial since.
+                    // Reload the record, because the agent may have marked its trial as proven or confirmed since the
+                    // record was last read.
                     record = self.handover.directory.load_record();
                     record.trial.take_if(|trial| trial.selection != self.handover.launch.selection);
                     let (at, reason) = agent.deadline(&record);
@@ -214,7 +220,7 @@ impl AgentProcess {
         })
     }
 
-    /// Returns when the agent must be killed, and why.
+    /// Returns the deadline for killing the agent, and the reason to report if that deadline passes.
     fn deadline(&self, record: &Record) -> (Instant, String) {
         let text = |limit: Duration| format_ms(limit.as_secs() * 1000);
         let silence = Supervisor::silence_limit(record, self.state == Some(State::Ready));

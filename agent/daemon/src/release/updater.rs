@@ -20,7 +20,7 @@ use agent_runtime::env::BoxFuture;
 use tokio::sync::watch;
 use tokio::time::sleep_until;
 
-/// A node's files and process. The simulator replaces them.
+/// The updater's access to a node's files and agent process. The simulator has its own implementation.
 pub trait Installation: Send + Sync {
     /// Installs the candidate's files, and checks within `timeout` that they can run. Must be cancel-safe.
     fn stage<'a>(
@@ -33,14 +33,14 @@ pub trait Installation: Send + Sync {
     /// Replaces the record atomically and durably.
     fn store(&self, record: Record) -> BoxFuture<'_, io::Result<()>>;
 
-    /// Deletes the files of all other releases.
+    /// Deletes the files of every release that is not in `releases`.
     fn keep_only<'a>(&'a self, api: &'a Arc<Api>, releases: Vec<Digest>) -> BoxFuture<'a, ()>;
 
-    /// Makes the agent stop without leaving, and start again from the stored record.
+    /// Stops the agent without leaving the cluster, and restarts it with the releases that the stored record selects.
     fn restart(&self);
 }
 
-/// What the updater of one agent process starts with.
+/// The dependencies and initial state of an agent process's updater.
 pub struct UpdateDependencies {
     /// The node's files and process.
     pub installation: Arc<dyn Installation>,
@@ -57,16 +57,16 @@ impl UpdateDependencies {
     /// level of its previous version, which keeps the datacenter's level from rising.
     pub(crate) fn describe(&self, identity: &mut MemberIdentity) {
         identity.release = self.launch.selection.name();
-        identity.level = usable_level(&self.node, &self.record);
+        identity.level = advertised_feature_level(&self.node, &self.record);
     }
 }
 
-fn usable_level(node: &NodeFacts, record: &Record) -> Level {
+fn advertised_feature_level(node: &NodeFacts, record: &Record) -> Level {
     let previous = record.trial.as_ref().map(|trial| trial.compatibility.level);
     previous.unwrap_or(Level::MAX).min(node.compatibility.level)
 }
 
-/// Follows the `assignments` until the future is dropped.
+/// Watches `assignments` and updates the node to each assignment, until the future is dropped.
 pub(crate) async fn run_updater(
     api: Arc<Api>,
     deps: UpdateDependencies,
@@ -75,7 +75,7 @@ pub(crate) async fn run_updater(
 ) {
     let UpdateDependencies { installation, node, launch, record } = deps;
     let updater = Updater::new(node.clone(), launch, record, api.env.now());
-    let mut task = Task { api, installation, node, identity, updater, turns: TurnQueue::default(), kept: None };
+    let mut task = UpdaterTask { api, installation, node, identity, updater, turns: TurnQueue::default(), kept: None };
     let (mut assigned, mut was_waiting) = (None, false);
     loop {
         let latest = assignments.borrow_and_update().clone();
@@ -97,23 +97,24 @@ pub(crate) async fn run_updater(
     }
 }
 
-struct Task {
+struct UpdaterTask {
     api: Arc<Api>,
     installation: Arc<dyn Installation>,
     node: NodeFacts,
     identity: MemberIdentity,
     updater: Updater,
     turns: TurnQueue,
-    /// The releases that the last cleanup has kept.
+    /// The releases that the last cleanup preserved.
     kept: Option<Vec<Digest>>,
 }
 
-impl Task {
+impl UpdaterTask {
     async fn perform(&mut self, action: Action, assigned: Option<&Assignment>) {
         let api = Arc::clone(&self.api);
         match action {
             Action::Wait(until) => {
-                // Until the assignment is known, an unknown directory may be a staged release.
+                // Clean up only once the assignment is known. Until then, an unrecognized directory may belong to a
+                // staged release.
                 if assigned.is_some() {
                     self.remove_unused_releases().await;
                 }
@@ -175,7 +176,7 @@ impl Task {
             }
             (Ok(()), None) if before.trial.is_some_and(|trial| trial.selection == record.confirmed) => {
                 tracing::info!("release: confirmed {}", record.confirmed.title());
-                self.advertise_level(usable_level(&self.node, &record)).await;
+                self.advertise_level(advertised_feature_level(&self.node, &record)).await;
             }
             (Ok(()), _) => {}
         }
@@ -206,7 +207,8 @@ impl Task {
     }
 }
 
-/// Returns `None` if the site has no leader.
+/// Tries to acquire this server's turn in the rolling update of the site's servers. Returns `None` if the site has no
+/// leader.
 async fn take_turn(api: &ServerApi, turns: &mut TurnQueue) -> Option<TurnResult> {
     api.server().barrier().await.ok()?;
     let members = roster::servers_in_datacenter(&api.gossip.roster(), &api.identity.datacenter);
@@ -220,7 +222,8 @@ async fn take_turn(api: &ServerApi, turns: &mut TurnQueue) -> Option<TurnResult>
     })
 }
 
-/// Returns whether this server certainly has no turn now.
+/// Releases this server's turn in the rolling update. Returns `true` only if the server is known to hold no turn
+/// afterwards.
 async fn end_turn(api: &ServerApi) -> bool {
     if api.server().barrier().await.is_err() {
         return false;

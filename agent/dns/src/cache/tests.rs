@@ -78,14 +78,14 @@ impl cases::dns::DnsTarget for CatalogWithCache {
 }
 
 #[test]
-fn cached_answers_to_recorded_questions_match_consul() {
+fn cached_answers_match_those_recorded_from_consul() {
     let mut hits = 0;
     for file in cases::case_files("dns", "txt") {
         let case = std::fs::read_to_string(&file).expect("the case is readable");
         let mut cached = CatalogWithCache::with_config(
             cases::dns::required_dns_config(&case).map(load_dns_config).unwrap_or_default(),
         );
-        let answered = cases::dns::with_actual_answers(&case, &mut cached);
+        let answered = cases::dns::replay_and_record_answers(&case, &mut cached);
         let differences = cases::dns::differences(&case, &answered);
         assert!(differences.is_empty(), "{}:\n{differences}", file.display());
         hits += cached.hits;
@@ -113,7 +113,7 @@ fn a_policy_change_clears_the_cache() {
 }
 
 #[test]
-fn the_soa_serial_of_an_empty_answer_tracks_the_time() {
+fn the_soa_serial_in_a_cached_empty_answer_is_updated_to_the_current_time() {
     let mut cached = CatalogWithCache::with_instances(1);
     let question = encode_question("web.service.consul AAAA");
     let replies = [7, 7, 8].map(|unix_s| {
@@ -181,7 +181,7 @@ fn an_answer_for_a_large_service_is_a_random_subset_that_fits_the_size_limit() {
     assert_eq!(whole.iter().filter(|line| line.starts_with("answer")).count(), 199);
     assert!(!whole[0].contains("tc"));
 
-    // Computing an empty answer scans all instances, so the empty answer is cached.
+    // An empty answer is cached, because computing it requires a scan of all instances.
     cached.ask("web.service.consul AAAA");
     assert_eq!(cached.hits, 1);
     (100..200).for_each(|number| cached.register_web_instance(number, "critical"));

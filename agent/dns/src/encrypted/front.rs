@@ -32,7 +32,7 @@ pub(super) async fn relay(listener: TcpListener, behind: SocketAddr) {
     }
 }
 
-/// Sends the connection to `speaks` as soon as the client sends data.
+/// Sends the connection to the `speaks` channel as soon as the client sends data.
 async fn await_first_byte(client: TcpStream, speaks: mpsc::Sender<TcpStream>) {
     // Zero bytes means that the client closed the connection.
     if let Ok(Ok(1..)) = timeout(STREAM_IDLE_TIMEOUT, client.peek(&mut [0])).await {
@@ -47,6 +47,6 @@ async fn proxy_connection(mut client: TcpStream, behind: SocketAddr) {
         // If `TCP_NODELAY` cannot be set, the connection only has a little more latency.
         let _ = stream.set_nodelay(true);
     }
-    // The result is ignored: the client sees the connection close in either case.
+    // Ignore the result: the client sees the connection close on both success and failure.
     let _ = copy_bidirectional_with_sizes(&mut client, &mut server, BUFFER_BYTES, BUFFER_BYTES).await;
 }

@@ -55,7 +55,7 @@ impl EncryptedAddresses {
 pub struct EncryptedDns {
     /// The listen addresses.
     pub addresses: EncryptedAddresses,
-    /// The TLS port whose certificate is presented.
+    /// The TLS state of the port whose certificate the encrypted DNS listeners present.
     pub certificate: Arc<PortTls>,
     /// The allowed TLS versions and cipher suites.
     pub protocols: Protocols,

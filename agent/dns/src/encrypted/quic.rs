@@ -51,7 +51,7 @@ pub(super) async fn serve(endpoint: Endpoint, answers: StreamHandler) {
         }
         let answers = answers.clone();
         places.admit(async move {
-            // The result is ignored: the client sees the connection close in either case.
+            // Ignore the result: the client sees the connection close on both success and failure.
             let _ = serve_quic_connection(incoming, &answers).await;
         });
     }
@@ -65,8 +65,8 @@ async fn serve_quic_connection(incoming: Incoming, answers: &StreamHandler) -> R
         while questions.try_join_next().is_some() {}
         let answers = answers.clone();
         questions.spawn(async move {
-            // Errors need no handling: either the client closed the stream, or the client sees it close when the stream
-            // is dropped.
+            // Ignore errors. Either the client has closed the stream, or dropping the stream here closes it, which the
+            // client notices.
             let _ = answer(to, from, &answers).await;
         });
     }

@@ -1,4 +1,5 @@
-//! Limits concurrent connections. The oldest connection is evicted, so idle clients cannot lock others out.
+//! Limits concurrent connections. At the limit, the oldest connection is evicted, so idle clients cannot lock out new
+//! clients.
 
 use std::collections::VecDeque;
 use std::future::Future;

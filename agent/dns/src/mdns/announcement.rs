@@ -1,4 +1,4 @@
-//! The records with which a server describes itself, and the queries that ask for them. Performs no I/O.
+//! Encodes the mDNS records that describe a server, and recognizes the queries for those records. Performs no I/O.
 
 use std::net::SocketAddr;
 
@@ -10,8 +10,8 @@ use hickory_proto::serialize::binary::{BinDecodable, BinDecoder};
 /// The service that servers announce.
 pub const SERVER_SERVICE: &str = "_lictor._tcp.local.";
 
-/// The TTL of the records, in seconds. It is short, because a server does not withdraw its records when it stops. It is
-/// also the longest TTL that a unicast response may have.
+/// The TTL of the records, in seconds. The TTL is short because a server does not withdraw its records when it stops.
+/// This value is also the maximum TTL allowed in a unicast response.
 const TTL: u32 = 10;
 
 /// The maximum number of questions that are read from a query.
@@ -30,8 +30,8 @@ pub struct Announcement {
 }
 
 impl Announcement {
-    /// Creates the announcement of the server with this node ID and gossip address. The names are derived from the ID,
-    /// so they conflict neither with other servers nor with the host name that Avahi announces.
+    /// Creates the announcement of the server with this node ID and gossip address. The DNS names are derived from the
+    /// ID, so they do not conflict with the names of other servers or with the host name that Avahi announces.
     ///
     /// # Errors
     /// The ID is not valid in a DNS name.
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn one_response_tells_the_browser_everything_and_only_queries_for_the_service_get_one() {
+    fn a_server_is_discovered_from_a_single_response_and_answers_only_queries_for_its_service() {
         let address = SocketAddr::from(([10, 0, 0, 1], 8301));
         let (server, mut client) = (Announcement::new("7a1a", address).unwrap(), browser(SERVER_SERVICE));
         let question = server.find_question(&client.queries(true)[0]).expect("the query is for the service");

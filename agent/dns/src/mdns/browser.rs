@@ -17,7 +17,8 @@ const ATTRIBUTES_MAX: usize = 16;
 pub struct Instance {
     /// The addresses of the instance.
     pub addresses: Vec<SocketAddr>,
-    /// The `key=value` strings of the TXT record, if the responder has sent it unasked.
+    /// The `key=value` strings of the TXT record. The browser never queries for that record, so the list is empty
+    /// unless the responder included the record anyway.
     pub attributes: Vec<String>,
 }
 
@@ -59,7 +60,8 @@ impl Browser {
         })
     }
 
-    /// Returns a query packet for each missing record. With `browses`, also returns a query for the list of instances.
+    /// Returns a query packet for each missing record. If `browses` is set, also returns a query for the list of
+    /// instances.
     pub fn queries(&self, browses: bool) -> Vec<Vec<u8>> {
         let mut questions = Vec::from_iter(browses.then_some((&self.service, RecordType::PTR)));
         let unresolved = self.instances.iter().filter(|(_, target)| target.is_none());
@@ -75,13 +77,13 @@ impl Browser {
         packets.collect()
     }
 
-    /// Stores the records of a response that belong to the service. Ignores any other packet.
+    /// Stores the service's records from a response packet. Ignores packets that are not responses.
     pub fn receive(&mut self, packet: &[u8]) {
         let mut records = decode_records(packet).unwrap_or_default();
         // A TTL of zero withdraws a record.
         records.retain(|record| record.ttl > 0);
-        // Sort PTR records first, then SRV, then addresses. A record is stored only if the record that refers to it is
-        // already stored.
+        // Process PTR records first, then SRV records, then addresses, because a record is stored only after the record
+        // that refers to it.
         records
             .sort_by_key(|record| (record.record_type() != RecordType::PTR, record.record_type() != RecordType::SRV));
         records.into_iter().for_each(|record| self.store(record));
@@ -170,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn the_browser_queries_for_missing_records_and_ignores_unrelated_records() {
+    fn the_browser_requests_missing_records_and_ignores_unrelated_records() {
         let query = MdnsQuery { name: "_a._tcp.local.".to_owned(), timeout: Duration::ZERO, v4: true, v6: false };
         let mut browser = Browser::new(&query).unwrap();
         let pending = |browser: &Browser| -> Vec<RecordType> {

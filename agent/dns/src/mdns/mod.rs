@@ -1,5 +1,5 @@
-//! Multicast DNS (RFC 6762 and RFC 6763): the client of `retry_join`, which browses one service on every interface, and
-//! the responder of `announce`.
+//! Multicast DNS (RFC 6762 and RFC 6763). The client browses one service on every interface, for `retry_join`. The
+//! responder implements the `announce` setting.
 //!
 //! Each query is sent from port 5353 and from an ephemeral port. Responses to port 5353 are multicast, which host
 //! firewalls usually accept. Responses to the ephemeral port are unicast, and some responders send only unicast
@@ -52,7 +52,7 @@ pub async fn browse(query: &MdnsQuery) -> Result<Vec<SocketAddr>, String> {
 /// The instances that respond within the query's timeout.
 ///
 /// # Errors
-/// As [`browse`].
+/// The service name is invalid, or no interface can send multicast packets, as in [`browse`].
 pub async fn browse_instances(query: &MdnsQuery) -> Result<Vec<Instance>, String> {
     Ok(collect_responses(query).await?.instances())
 }
@@ -104,10 +104,14 @@ async fn receive(links: &[Link], buffer: &mut [u8]) -> Option<(usize, usize, Soc
 /// another process may own port 5353.
 fn open_links(query: &MdnsQuery) -> Vec<Link> {
     let links = usable_interfaces(&if_addrs::get_if_addrs().unwrap_or_default(), query.v4, query.v6).into_iter();
-    links.flat_map(|(index, is_v4)| [true, false].map(|is_member| open(index, is_v4, is_member))).flatten().collect()
+    links
+        .flat_map(|(index, is_v4)| [true, false].map(|is_member| open_multicast_socket(index, is_v4, is_member)))
+        .flatten()
+        .collect()
 }
 
-/// Returns each combination of an interface's index and one of the wanted address families, which is true for IPv4.
+/// Returns an `(interface index, is_ipv4)` pair for each address family of each non-loopback interface. `v4` and `v6`
+/// select the address families to include.
 fn usable_interfaces(interfaces: &[if_addrs::Interface], v4: bool, v6: bool) -> Vec<(u32, bool)> {
     let usable = interfaces.iter().filter(|interface| !interface.is_loopback());
     let mut wanted: Vec<(u32, bool)> = usable
@@ -122,7 +126,7 @@ fn usable_interfaces(interfaces: &[if_addrs::Interface], v4: bool, v6: bool) -> 
 
 /// Opens a socket that sends multicast on one interface. The default hop limit of 1 keeps the packets on the local
 /// link.
-fn open(interface: u32, is_v4: bool, is_member: bool) -> io::Result<Link> {
+fn open_multicast_socket(interface: u32, is_v4: bool, is_member: bool) -> io::Result<Link> {
     let family = if is_v4 { AddressFamily::INET } else { AddressFamily::INET6 };
     let fd = rustix::net::socket_with(family, SocketType::DGRAM, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK, None)?;
     let (group, any): (SocketAddr, IpAddr) = if is_v4 {
@@ -140,8 +144,8 @@ fn open(interface: u32, is_v4: bool, is_member: bool) -> io::Result<Link> {
         }
         (SocketAddrV6::new(GROUP_V6, PORT, 0, interface).into(), Ipv6Addr::UNSPECIFIED.into())
     };
-    // Bind a group member to the multicast address. The socket then receives no unicast packets, so those packets still
-    // reach a daemon such as Avahi on the same port.
+    // If the socket joins the multicast group, bind it to the group's address. Such a socket receives no unicast
+    // packets, which leaves them for any other daemon on the same port, such as Avahi.
     sockopt::set_socket_reuseaddr(&fd, is_member)?;
     rustix::net::bind(&fd, &if is_member { group } else { SocketAddr::new(any, 0) })?;
     Ok((UdpSocket::from_std(fd.into())?, group))

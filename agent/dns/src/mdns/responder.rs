@@ -1,5 +1,5 @@
-//! Answers multicast DNS queries for this server. The responder sends nothing unasked, and shares port 5353 with a
-//! daemon such as Avahi.
+//! Answers multicast DNS queries for this server. The responder sends no unsolicited packets, and shares port 5353 with
+//! a daemon such as Avahi.
 
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
@@ -10,9 +10,10 @@ use agent_runtime::task::spawn_blocking;
 use if_addrs::{IfAddr, Interface};
 use socket2::SockRef;
 
-use super::{Announcement, Link, PACKET_BYTES_MAX, PORT, open, receive, usable_interfaces};
+use super::{Announcement, Link, PACKET_BYTES_MAX, PORT, open_multicast_socket, receive, usable_interfaces};
 
-/// The rate of multicast responses on one interface, as RFC 6762 demands. Each response reaches every browser.
+/// The rate limit for multicast responses on one interface, as required by RFC 6762. Each response reaches every
+/// browser.
 const MULTICAST_RATE: Rate = Rate { per_second: 1.0, burst: 1.0 };
 const UNICAST_RATE: Rate = Rate { per_second: 10.0, burst: 50.0 };
 
@@ -28,7 +29,8 @@ struct LinkState {
 }
 
 impl LinkState {
-    /// Whether an address is on this link. A response to a forged address elsewhere could use a metered uplink.
+    /// Whether `sender` is in a subnet of this link. Other senders get no unicast response, because a response to a
+    /// spoofed address could travel over a metered uplink.
     fn is_neighbor(&self, sender: IpAddr) -> bool {
         self.addresses.iter().any(|own| match (own, sender) {
             (IfAddr::V4(own), IpAddr::V4(sender)) => own.ip & own.netmask == sender & own.netmask,
@@ -38,7 +40,8 @@ impl LinkState {
     }
 }
 
-/// Answers queries on the interfaces that exist now. `attributes` returns the `key=value` strings of the TXT record.
+/// Answers queries on the interfaces that exist when this function is called. `attributes` returns the `key=value`
+/// strings of the TXT record.
 pub async fn respond(env: &Env, announcement: &Announcement, attributes: impl Fn() -> Vec<String>) -> Infallible {
     let interfaces = spawn_blocking(if_addrs::get_if_addrs).await;
     let (links, mut states) = open_links(&interfaces.ok().and_then(Result::ok).unwrap_or_default());
@@ -76,10 +79,11 @@ fn open_links(interfaces: &[Interface]) -> (Vec<Link>, Vec<LinkState>) {
 }
 
 fn open_responding_socket(interface: u32, is_v4: bool) -> std::io::Result<Link> {
-    let link = open(interface, is_v4, true)?;
+    let link = open_multicast_socket(interface, is_v4, true)?;
     let socket = SockRef::from(&link.0);
     if is_v4 {
-        // By default, an IPv4 socket also receives the queries of all other interfaces.
+        // Receive only this interface's queries. By default, an IPv4 socket also receives the queries of all other
+        // interfaces.
         socket.set_multicast_all_v4(false)?;
         socket.set_multicast_ttl_v4(HOP_LIMIT)?;
     } else {

@@ -17,7 +17,7 @@ pub(super) async fn set(api: &Api, request: &Request) -> Result<Response, ApiErr
     let unknown = || ApiError::not_found(format!("Token {word:?} is unknown"));
     let tokens =
         api.access.set_token(TokenUse::parse(word).ok_or_else(unknown)?, string_field_or_empty(&body, "Token"));
-    // Registrations that ACLs blocked may now succeed.
+    // Trigger a sync, because registrations that were denied by ACLs may succeed with the new token.
     api.local.send(Input::ServersChanged).await?;
     if let Some(folder) = api.access.settings.tokens_directory() {
         let kept = spawn_blocking(move || tokens.save_to(&folder)).await;

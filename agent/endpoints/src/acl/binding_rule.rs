@@ -55,7 +55,7 @@ pub(super) async fn show(api: &ServerApi, request: &Request) -> Result<Response,
     .await
 }
 
-/// Returns `BindVars` in its stored form, with the variable `Name` in exactly this spelling. Requests may use any
+/// Returns `BindVars` in its stored form, in which the key `Name` has exactly that capitalization. Requests may use any
 /// letter case, but a login looks up only `Name`.
 fn canonical_variables(variables: BTreeMap<String, String>) -> Value {
     let canonical = |key: String| if key.eq_ignore_ascii_case("Name") { "Name".to_owned() } else { key };
@@ -75,7 +75,7 @@ pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response
             rule.set(member, text.into());
         }
     }
-    let variables = fields.string_map("BindVars").map_err(|error| RULE.decode_error(error))?;
+    let variables = fields.string_map("BindVars").map_err(|error| RULE.to_decoding_api_error(error))?;
     rule.set("BindVars", canonical_variables(variables));
     let invalid = |why: &str| Err(RULE.invalid_record_error(why));
     let method = rule.string_field("AuthMethod");
@@ -86,7 +86,7 @@ pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response
         return Err(ApiError::internal(format!("cannot find auth method with name {method:?}")));
     };
     let identity = sample_identity(&known);
-    if let Err(error) = Filter::compile(identity.selector_family(), rule.string_field("Selector")) {
+    if let Err(error) = Filter::compile(identity.selector_record_kind(), rule.string_field("Selector")) {
         let (FilterError::Malformed(why) | FilterError::SchemaMismatch(why)) = error;
         return Err(ApiError::internal(format!("invalid Binding Rule: Selector is invalid: {why}")));
     }
@@ -113,7 +113,8 @@ pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response
         return invalid(&why);
     }
     if kind == "policy" {
-        // A 0.6 server does not know the bind type `policy`, and would grant the role with the same name instead.
+        // The bind type `policy` requires the `ROLLOUTS` feature level. A lictor 0.6 server does not know that type,
+        // and would grant a role of the same name instead of the policy.
         api.levels
             .try_reach_level(ROLLOUTS)
             .await

@@ -23,8 +23,8 @@ use crate::view::format_consul_time;
 /// The description of the token that `acl bootstrap` creates.
 const BOOTSTRAP_DESCRIPTION: &str = "Bootstrap Token (Global Management)";
 
-/// Creates the bootstrap token and returns its ID. `reset` must equal the index of the last bootstrap, or zero if there
-/// was none. Otherwise the inner result is `Err` with that index.
+/// Creates the bootstrap token and returns its ID. `reset` must equal the index of the last bootstrap, or be zero if
+/// there has been no bootstrap. If `reset` does not match, the inner result is `Err` with the expected index.
 async fn create_bootstrap_token(
     api: &ServerApi,
     secret: &str,
@@ -41,7 +41,8 @@ async fn create_bootstrap_token(
         return Ok(Err(before));
     }
     let secret = if secret.is_empty() { api.env.uuid() } else { secret.to_owned() };
-    // A token with this secret may have been created while the datacenter did not enforce ACLs.
+    // Overwrite any token that already has this secret. Such a token may have been created while the datacenter did not
+    // enforce ACLs.
     let existing = api.store.read(|state| Record::by_name(state, Collection::AclToken, &secret));
     let (id, modify_index) = existing.map_or_else(|| (api.env.uuid(), 0), |token| (token.id, token.modify_index));
     let mut first = Record { modify_index, ..Record::new(Collection::AclToken, &id, &secret) };
@@ -49,7 +50,7 @@ async fn create_bootstrap_token(
     first.set("Description", about.into());
     first.set("Policies", json!([MANAGEMENT_POLICY_ID]));
     first.set("CreateTime", now.clone().into());
-    // The timestamp makes every write change the marker, even after a reset.
+    // Include a timestamp, so that every write changes the bootstrap marker, even after a reset.
     let text = json!({"CreateTime": now, "AccessorID": first.id}).to_string();
     let marker = Document::new(Collection::Setting, BOOTSTRAP_SETTING_ID, text.into());
     let marker = DocumentOp::Put { document: Box::new(marker), cas: Some(before) };
@@ -62,13 +63,14 @@ async fn create_bootstrap_token(
 ///
 /// # Errors
 /// The token cannot be written yet.
-pub async fn create_configured_token(api: &ServerApi) -> Result<(), ApiError> {
+pub async fn create_initial_management_token(api: &ServerApi) -> Result<(), ApiError> {
     barrier(api, Consistency::Default).await?;
     let secret = &api.access.settings.first_secret.0;
     if secret.is_empty() || secret == ANONYMOUS_SECRET {
         return Ok(());
     }
-    // Restoring a snapshot from before ACLs were enabled leaves a bootstrapped datacenter without any token.
+    // Bootstrap again if no tokens exist apart from node tokens. A bootstrapped datacenter ends up in that state if an
+    // operator restores a snapshot that was taken before ACLs were enabled.
     let state = api.store.snapshot();
     let marker = state.document(Collection::Setting, BOOTSTRAP_SETTING_ID).value;
     let reset =
@@ -83,8 +85,8 @@ pub async fn create_configured_token(api: &ServerApi) -> Result<(), ApiError> {
 pub(super) async fn bootstrap(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acls_enabled(api)?;
     if !api.access.settings.first_secret.0.is_empty() {
-        // Create the configured token first, so that this request cannot bootstrap ACLs ahead of that token.
-        create_configured_token(api).await?;
+        // Create the configured token first, so that this request cannot bootstrap ACLs before that token exists.
+        create_initial_management_token(api).await?;
     }
     let primary = &api.access.settings.primary;
     if !primary.is_empty() && api.access.enforces_acls(&api.store) && !api.store.read(is_bootstrapped) {
@@ -93,7 +95,9 @@ pub(super) async fn bootstrap(api: &ServerApi, request: &Request) -> Result<Resp
         );
         return Err(ApiError::new(StatusCode::FORBIDDEN, why));
     }
-    // An older leader does not support this endpoint. The local write then reports that it must be upgraded.
+    // Forward the request only if the feature level includes ACLs, because an older leader does not support this
+    // endpoint. At a lower level, the request is handled locally, and the write below fails with an error that asks for
+    // an upgrade.
     if api.levels.has_reached(ACLS)
         && let Some(answer) = Box::pin(api.forward_to_leader(request)).await
     {

@@ -32,7 +32,8 @@ pub(super) fn copy_links(
     record: &mut Record,
     fields: &Fields<'_>,
 ) -> Result<(), ApiError> {
-    let list = |member: &str| fields.list(member, "[]structs.ACLLink").map_err(|error| kind.decode_error(error));
+    let list =
+        |member: &str| fields.list(member, "[]structs.ACLLink").map_err(|error| kind.to_decoding_api_error(error));
     let holder = LinkOwner {
         is_role: record.collection == Collection::AclRole,
         is_local: record.members.get("Local") == Some(&Value::Bool(true)),
@@ -43,28 +44,33 @@ pub(super) fn copy_links(
         if api_field_names(kind.collection).contains(&member) {
             record.set(
                 member,
-                convert_unique(list(member)?, |link| holder.resolve_link_id(api, link, collection, what))?.into(),
+                convert_and_deduplicate(list(member)?, |link| holder.resolve_link_id(api, link, collection, what))?
+                    .into(),
             );
         }
     }
-    let mut services = convert_unique(list("ServiceIdentities")?, |one| holder.validate_service_identity(one))?;
+    let mut services =
+        convert_and_deduplicate(list("ServiceIdentities")?, |one| holder.validate_service_identity(one))?;
     services.sort_by(|one, other| {
         string_field_or_empty(one, "ServiceName").cmp(string_field_or_empty(other, "ServiceName"))
     });
     record.set("ServiceIdentities", services.into());
     record.set(
         "NodeIdentities",
-        convert_unique(list("NodeIdentities")?, |one| holder.validate_node_identity(one))?.into(),
+        convert_and_deduplicate(list("NodeIdentities")?, |one| holder.validate_node_identity(one))?.into(),
     );
     record.set(
         "TemplatedPolicies",
-        convert_unique(list("TemplatedPolicies")?, |one| holder.validate_templated_policy(one))?.into(),
+        convert_and_deduplicate(list("TemplatedPolicies")?, |one| holder.validate_templated_policy(one))?.into(),
     );
     Ok(())
 }
 
 /// Converts each item with `keep`, and removes duplicates.
-fn convert_unique(given: &[Value], keep: impl Fn(&Value) -> Result<Value, String>) -> Result<Vec<Value>, ApiError> {
+fn convert_and_deduplicate(
+    given: &[Value],
+    keep: impl Fn(&Value) -> Result<Value, String>,
+) -> Result<Vec<Value>, ApiError> {
     let mut kept = Vec::new();
     for one in given {
         let one = keep(one).map_err(ApiError::internal)?;

@@ -20,8 +20,8 @@ const METHOD: AclRecordKind = AclRecordKind {
     collection: Collection::AuthMethod,
     name: "auth method",
     title: "Auth Method",
-    // `NamespaceRules` is rejected unless it is empty, because ignoring the rules would leave login tokens less
-    // restricted than the operator intended.
+    // `NamespaceRules` is deliberately not listed, so a request with non-empty `NamespaceRules` is rejected. Ignoring
+    // those rules would leave login tokens less restricted than the operator intended.
     besides: &["Namespace"],
 };
 
@@ -85,7 +85,7 @@ pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response
     if !TYPES.contains(&kind.as_str()) {
         return Err(METHOD.invalid_record_error(format!("Type should be one of: [{}]", TYPES.join(" "))));
     }
-    let ttl_ns = fields.duration("MaxTokenTTL").map_err(|error| METHOD.decode_error(error))?;
+    let ttl_ns = fields.duration("MaxTokenTTL").map_err(|error| METHOD.to_decoding_api_error(error))?;
     let limit = |than: &str, limit| {
         let (ttl, limit) = (duration::format(ttl_ns), duration::format(limit));
         Err(ApiError::internal(format!("MaxTokenTTL {ttl} cannot be {than} than {limit}")))

@@ -32,11 +32,11 @@ use base64::engine::general_purpose::STANDARD;
 use hyper::StatusCode;
 use serde_json::{Map, Value};
 
-pub use bootstrap::create_configured_token;
+pub use bootstrap::create_initial_management_token;
 pub(super) use replication::changes_since;
 pub(super) use replication::owning_datacenter;
 pub use secondary::PrimaryOverWan;
-pub(super) use secondary::delegation_target;
+pub(super) use secondary::forwarding_target_datacenter;
 
 use super::import_id::new_id;
 use super::read::{Consistency, ReadOptions, barrier, read};
@@ -149,7 +149,7 @@ impl AclRecordKind {
         bad_request(format!("{} decoding failed: {reason}", self.title.replace(' ', "")))
     }
 
-    fn decode_error(&self, error: DecodeError) -> ApiError {
+    fn to_decoding_api_error(&self, error: DecodeError) -> ApiError {
         self.decoding_error_with_reason(error)
     }
 
@@ -160,11 +160,11 @@ impl AclRecordKind {
 
     fn open_body_fields<'a>(&self, body: &'a Value) -> Result<Fields<'a>, ApiError> {
         let known = [api_field_names(self.collection), self.besides].concat();
-        Fields::open(body, &known, Source::Http, "structs.ACL").map_err(|error| self.decode_error(error))
+        Fields::open(body, &known, Source::Http, "structs.ACL").map_err(|error| self.to_decoding_api_error(error))
     }
 
     fn read_string_field(&self, fields: &Fields<'_>, member: &str) -> Result<String, ApiError> {
-        fields.string(member).map_err(|error| self.decode_error(error))
+        fields.string(member).map_err(|error| self.to_decoding_api_error(error))
     }
 
     /// Rejects a malformed ID.
@@ -260,7 +260,7 @@ async fn write(api: &ServerApi, ops: Vec<DocumentOp>) -> Result<(), ApiError> {
 const COLLECTIONS: [Collection; 5] =
     [Collection::AclToken, Collection::AclPolicy, Collection::AclRole, Collection::AuthMethod, Collection::BindingRule];
 
-fn last_acl_change(state: &State) -> Index {
+fn last_acl_change_index(state: &State) -> Index {
     COLLECTIONS.map(|collection| state.documents_change_index(collection)).into_iter().max().unwrap_or(0).max(1)
 }
 
@@ -284,7 +284,8 @@ async fn serve_acl_read(
     let options = ReadOptions::parse(api, request)?;
     let topics = || COLLECTIONS.map(Topic::documents).to_vec();
     let found =
-        read(api, &options, topics, |state| QueryResult { index: last_acl_change(state), value: ask(state) }).await?;
+        read(api, &options, topics, |state| QueryResult { index: last_acl_change_index(state), value: ask(state) })
+            .await?;
     match (&found.value, missing) {
         (Some(view), _) => Ok(found.json(api, request, view)),
         (None, MissingRecordResponse::Unknown) => Err(UnknownToken.into()),

@@ -59,7 +59,7 @@ pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response
     let mut policy = POLICY.find_or_create_record(api, request, &fields)?;
     POLICY.set_unique_name(api, &mut policy, &fields)?;
     let rules = POLICY.read_string_field(&fields, "Rules")?;
-    let datacenters = fields.strings("Datacenters").map_err(|error| POLICY.decode_error(error))?;
+    let datacenters = fields.strings("Datacenters").map_err(|error| POLICY.to_decoding_api_error(error))?;
     if let Some(name) = built_in_policy_name(&policy.id) {
         let refused = |what: &str| {
             Err(ApiError::internal(format!("Changing the {what} the builtin {name} policy is not permitted")))

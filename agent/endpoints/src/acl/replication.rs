@@ -30,8 +30,9 @@ pub async fn changes_since(
     let options = ReadOptions::parse(api, request)?;
     let since = parse_uint_parameter(request, "since")?.unwrap_or(0);
     let topics = || collections.iter().copied().map(Topic::documents).collect();
-    // The index of the previous response also covers the caller's token, so `since` can be later than the last change
-    // of these collections. In that case, use the index of that last change.
+    // `since` can be later than the last change to these collections, because the index of the previous response also
+    // reflects changes to the caller's token. In that case, use the index of the collections' last change instead of
+    // `since`.
     let ask = |state: &State| {
         let changed = collections.iter().map(|collection| state.documents_change_index(*collection)).max().unwrap_or(0);
         record_changes_since(state, collections, if since == options.index_min { since.min(changed) } else { since })

@@ -7,7 +7,7 @@ use agent_cluster::acl::{Lookup, PrimaryDatacenterClient, UnknownToken};
 use agent_compat::go::encode_query;
 use agent_core::acl::enforcement::is_bootstrapped;
 use agent_core::acl::record::Record;
-use agent_core::acl::resolve::{TokenScope, resolve};
+use agent_core::acl::resolve::{TokenResolutionContext, resolve};
 use agent_core::replication::records::is_local;
 use agent_core::state::Command;
 use agent_core::state::tables::{Collection, Index};
@@ -66,14 +66,14 @@ impl PrimaryOverWan {
     }
 }
 
-/// Returns the permissions that the request's token has in the datacenter that the `for` parameter names. Local tokens
-/// are not valid in that datacenter.
+/// Returns the permissions of the request's token in the secondary datacenter named by the `for` parameter. The
+/// primary's local tokens are not valid in that datacenter.
 pub(super) async fn resolve_for_secondary(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acls_enabled(api)?;
     let datacenter = request
         .parameter("for")
         .ok_or_else(|| bad_request("Missing datacenter name: set the `for` query parameter"))?;
-    let place = TokenScope { datacenter: datacenter.to_owned(), default: api.access.settings.default };
+    let place = TokenResolutionContext { datacenter: datacenter.to_owned(), default: api.access.settings.default };
     let (state, secret) = (api.store.snapshot(), request.authorizer.token());
     let is_local = Record::by_name(&state, Collection::AclToken, secret).is_some_and(|token| is_local(&token));
     // No token is valid while this datacenter does not enforce ACLs, because any caller can then create a token.
@@ -86,8 +86,9 @@ pub(super) async fn resolve_for_secondary(api: &ServerApi, request: &Request) ->
 /// Returns the primary datacenter if the request is about tokens, policies or roles that only the primary stores.
 ///
 /// # Errors
-/// 400 for a local token, whose policies this datacenter would not have.
-pub fn delegation_target<'a>(api: &'a ServerApi, request: &Request) -> Result<Option<&'a str>, ApiError> {
+/// Returns status 400 for a request to write a local token, because this datacenter would not have the token's
+/// policies.
+pub fn forwarding_target_datacenter<'a>(api: &'a ServerApi, request: &Request) -> Result<Option<&'a str>, ApiError> {
     let Some(primary) = api.access.settings.token_resolution_datacenter().filter(|_| !request.is_remote_origin) else {
         return Ok(None);
     };

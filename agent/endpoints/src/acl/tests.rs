@@ -103,7 +103,8 @@ async fn protected_routes_return_no_data_to_a_token_without_permissions() {
     let Api::Server(server) = &*world.api else { unreachable!("it is a server") };
     let index = server.store.snapshot().index;
     let mut wrong = Vec::new();
-    // Open routes are marked in the route table. In addition, every token may read itself and its permissions.
+    // The route table marks the routes that need no permission. In addition, every token may read itself and its
+    // permissions.
     let own = ["/v1/acl/token/self", "/v1/internal/acl/rights"];
     for route in routes::all_routes() {
         let is_register = route.pattern.starts_with("/v1/catalog/") && route.method == Method::PUT;
@@ -127,7 +128,7 @@ async fn protected_routes_return_no_data_to_a_token_without_permissions() {
 }
 
 #[tokio::test]
-async fn lists_are_filtered_by_acls_and_set_the_filtered_header() {
+async fn list_responses_are_filtered_by_acls_and_include_the_filtered_header() {
     let world = AclTestAgent::with_sample_data().await;
     let rules =
         "key \"a/b\" { policy = \"read\" }\nservice \"db\" { policy = \"read\" }\nnode \"n2\" { policy = \"read\" }";
@@ -296,7 +297,7 @@ fn every_route_is_covered_by_the_acl_test_matrix() {
     let missing = routes::all_routes().filter(|route| {
         let start = format!("{} {}", route.method, route.pattern);
         let is_it = |rest: &str| rest.is_empty() || rest.starts_with([' ', '?']) || route.pattern.ends_with('/');
-        // `HEAD` is `GET` without a body.
+        // Skip `HEAD` routes, because they are the same as `GET` routes without a body.
         route.method != Method::HEAD && !asked.iter().any(|line| line.strip_prefix(&start).is_some_and(is_it))
     });
     let missing: Vec<String> = missing.map(|route| format!("{} {}", route.method, route.pattern)).collect();
@@ -304,7 +305,7 @@ fn every_route_is_covered_by_the_acl_test_matrix() {
 }
 
 #[tokio::test]
-async fn a_templated_policy_grants_write_access_only_to_the_service_that_it_names() {
+async fn a_templated_policy_grants_write_access_only_to_the_named_service() {
     let world = AclTestAgent::with_sample_data().await;
     let (status, shown) =
         world.ask(None, Method::POST, "/v1/acl/templated-policy/preview/builtin/service", r#"{"Name": "db"}"#).await;

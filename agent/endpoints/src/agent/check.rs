@@ -25,7 +25,7 @@ pub(crate) const ROUTES: &[Route] = &[
     route!(here PUT "/v1/agent/check/update/" => update),
 ];
 
-/// The resource that a token must be able to read to see a check.
+/// Returns the ACL resource of a check. A token sees the check only if the token may read this resource.
 pub(super) fn acl_resource_of_check<'a>(api: &'a AgentApi, check: &'a Check) -> Resource<'a> {
     match check.service_id.is_empty() {
         true => Resource::Node(&api.identity.node_name),

@@ -87,7 +87,7 @@ pub(super) fn gauges(api: &Api) -> Vec<Gauge> {
     gauges.collect()
 }
 
-/// Returns the facts about the `discover` blocks that `lictor doctor` checks.
+/// Returns the facts that `lictor doctor` needs to check the `discover` blocks.
 pub(super) fn discoverer_doctor_facts(api: &Api) -> Vec<doctor::Discoverer> {
     let facts = discoverer_views(api).into_iter().map(
         |DiscovererView { name, error, blocked, rejected, rejections, .. }| {

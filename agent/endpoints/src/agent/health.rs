@@ -27,8 +27,8 @@ struct Report<'a> {
     checks: Option<Vec<AgentCheckView<'a>>>,
 }
 
-/// Builds the health report of one service instance. The status includes the node's checks, which are listed only if
-/// the token may read the node.
+/// Builds the health report of one service instance. The node's checks always affect the status, but the report lists
+/// them only if the token may read the node.
 fn build_instance_health_report<'a>(
     api: &'a Api,
     request: &Request,

@@ -126,7 +126,7 @@ fn debug_config(api: &Api, adjustable: &ReloadableSettings) -> Value {
     config
 }
 
-/// Returns statistics by group, as strings, which `info` prints.
+/// Returns the statistics that `lictor info` prints, as strings organized by group.
 fn stats(api: &Api, pool: &PoolStats) -> BTreeMap<&'static str, BTreeMap<&'static str, String>> {
     let build = [("prerelease", String::new()), ("revision", String::new()), ("version", API_VERSION.to_owned())];
     let mut stats = BTreeMap::from([

@@ -1,4 +1,4 @@
-//! The recent values that a plugin or script check has measured, for the web UI's plots.
+//! Serves the recent measurements of a plugin check or script check, for the web UI's plots.
 //!
 //! Only the agent that runs a check has the check's values. Servers accept RPC, so any agent can get the values of a
 //! server. Client agents accept no RPC, so their values are available only from their own HTTP API.
@@ -28,8 +28,8 @@ pub(crate) const ROUTES: &[Route] = &[
 /// The deadline for another server's response.
 const SERVER_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Serves the measurements of a check on this agent. Fails if `?node=` and `?dc=` name another agent. A caller can thus
-/// verify that it reached the right agent without access to `/v1/agent/self`.
+/// Serves the measurements of a check on this agent. Fails if `?node=` and `?dc=` name another agent. A caller can use
+/// these parameters to verify that it reached the right agent, even without permission to read `/v1/agent/self`.
 async fn agent_measurements(api: &Api, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
     if let Some(node) = request.parameter("node") {
@@ -51,7 +51,7 @@ fn local_measurements(api: &AgentApi, request: &Request) -> Result<Response, Api
         .get(id)
         .filter(|local| request.authorizer.allows(Access::Read, acl_resource_of_check(api, &local.check)));
     let check = check.ok_or_else(|| ApiError::not_found(format!("Unknown check ID {id:?}")))?;
-    let measured = api.plugins.as_ref().map(|plugins| plugins.histories.measurements_of(&check.spec));
+    let measured = api.plugins.as_ref().map(|plugins| plugins.histories.measurements_for_check(&check.spec));
     Ok(Response::json(request, api.limits.pretty, &measured.unwrap_or_default()))
 }
 
@@ -65,7 +65,8 @@ async fn server_measurements(api: &ServerApi, request: &Request) -> Result<Respo
         .into_iter()
         .map(|found| found.server);
     let mut reachable = servers.filter(|server| server.name == node && server.presence == Presence::Alive);
-    // A request is forwarded at most once, even if another server has taken over the address.
+    // Never forward a request that was already forwarded. Such a request can arrive here if this server has taken over
+    // the target server's address.
     let Some(server) = reachable.next().filter(|_| !request.has_parameter("forwarded")) else {
         let reason = format!("node {node:?} is not a reachable server: request /v1/agent/measurements from its agent");
         return Err(ApiError::not_found(reason));

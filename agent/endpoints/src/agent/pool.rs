@@ -16,7 +16,7 @@ pub(crate) const ROUTES: &[Route] = &[
     route!(here PUT "/v1/agent/force-leave/" => force_leave).needs(Access::Write, Resource::Operator),
 ];
 
-/// Lists the LAN members, or with `?wan` the WAN members, which only servers know.
+/// Lists the LAN members. With `?wan`, lists the WAN members instead, which only servers know.
 async fn members(api: &Api, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
     if !matches!(request.parameter("segment"), None | Some("" | "_all")) {
@@ -46,7 +46,8 @@ async fn join(api: &Api, request: &Request) -> Result<Response, ApiError> {
             return Err(ApiError::internal("only servers can join other datacenters: send this request to a server"));
         };
         if is_invitation {
-            // Accepting an invitation, like creating an invitation, trusts the CA of another datacenter.
+            // Accepting an invitation makes this datacenter trust another datacenter's CA, so it requires `acl:write`,
+            // just like creating an invitation.
             request.require(Access::Write, Resource::Acl)?;
         }
         server.wan.join(request.path_after_pattern()).await.map_err(ApiError::internal)?;

@@ -36,8 +36,9 @@ pub(super) fn with_request_permissions(request: &Request, input: Input) -> Resul
     })
 }
 
-/// Returns the origin to record for a definition that a request registers. While ACLs are disabled, the caller is
-/// unauthenticated and is not recorded as an administrator. This matters if ACLs are enabled later.
+/// Returns the origin to record for a definition that is registered through the API. While ACLs are disabled, the
+/// caller is unauthenticated and is not recorded as an administrator. The distinction matters if ACLs are enabled
+/// later.
 pub(super) fn registration_origin(api: &Api, request: &Request) -> Origin {
     let agent = Resource::Agent(&api.identity.node_name);
     let is_administrator = api.access.settings.enabled && request.authorizer.allows(Access::Write, agent);
@@ -115,7 +116,7 @@ async fn register(api: &Api, request: &Request) -> Result<Response, ApiError> {
     };
     let inputs: Vec<Input> = specs.into_iter().map(input).collect();
     if let Some(token) = request.restricting_permissions()? {
-        // A service is not registered if ACLs deny the registration of its sidecar.
+        // Authorize all inputs first, so that a service is not registered if ACLs deny the registration of its sidecar.
         let writer = WriteAuthorizer::new(&token.rights);
         let decision =
             inputs.iter().try_for_each(|input| writer.authorize_local_change(&view, &api.identity.node_name, input));

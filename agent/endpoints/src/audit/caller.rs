@@ -19,9 +19,10 @@ use crate::server::on_behalf::restrict_check_request;
 /// How long a client agent waits for its servers to identify a token that it has not seen before.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Returns the token that a client's request runs with: its own, its session's, or the agent's default token.
+/// Returns the token that applies to a client's request: the token in the request, the token of its login session, or
+/// the agent's default token.
 pub(super) fn client_token(api: &Api, request: &mut Request, headers: &HeaderMap) -> Secret {
-    // A rejected request is recorded too, so the errors do not matter here.
+    // Ignore the errors here, because a rejected request must be recorded too.
     let _ = api.sessions.attach_session_token(request, headers);
     let _ = restrict_check_request(request, headers);
     request.authorizer.set_token_if_missing(|| api.access.token(TokenUse::Default));
@@ -56,13 +57,14 @@ pub(super) fn cached_token(api: &Api, secret: &str) -> Option<Arc<ResolvedToken>
 }
 
 fn describe(api: &Api, token: &ResolvedToken) -> Option<Auth> {
-    // The permissions of the down policy belong to no token.
+    // Return `None` if there is no accessor ID, which means that the permissions come from the ACL down policy and not
+    // from a token.
     let accessor = Some(token.accessor.as_str()).filter(|accessor| !accessor.is_empty())?;
     let record = stored_token(api, accessor);
     Some(Auth::new(accessor, record.as_ref().map_or("", |record| record.string_field("Description"))))
 }
 
-/// Returns the token with this accessor ID. A client agent stores no tokens.
+/// Returns the stored token with this accessor ID. Always returns `None` on a client agent, which stores no tokens.
 pub(super) fn stored_token(api: &Api, accessor: &str) -> Option<Record> {
     let Api::Server(server) = api else { return None };
     server.store.read(|state| Record::by_id(state, Collection::AclToken, accessor))

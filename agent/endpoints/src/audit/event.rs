@@ -1,6 +1,7 @@
 //! The content of an audit event. Field names follow Consul's audit log.
 //!
-//! An event holds no body, and only those headers and query parameters that are listed here. All text is bounded.
+//! An event never contains a body. It contains only the headers and query parameters that this module lists. Every
+//! string has a length limit.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +20,8 @@ use crate::Api;
 const ENDPOINT_BYTES_MAX: usize = 1024;
 const TEXT_BYTES_MAX: usize = 128;
 
-/// The query parameters that say what a request affects. Other parameters are omitted, because they may hold secrets.
+/// The query parameters to record, which identify what a request affects. Other parameters are omitted, because they
+/// may hold secrets.
 const RECORDED_PARAMETERS: [&str; 18] = [
     "acquire",
     "address",
@@ -132,7 +134,7 @@ struct ResponseDetails {
     status: String,
 }
 
-/// The payload of an event. Both events of a request have the same ID.
+/// The payload of an event. Each request has a start event and a completion event, which share the same ID.
 #[derive(Serialize)]
 pub(super) struct Event {
     id: String,
@@ -154,7 +156,8 @@ impl Event {
         Event { id, version: "1", kind: "HTTPEvent", timestamp, auth, request, response: None, stage }
     }
 
-    /// Turns the first event of a request into the second. `identify` is called only if the token is still unknown.
+    /// Turns a request's start event into its completion event. `identify` is called only if the token is still
+    /// unknown.
     pub(super) fn complete(&mut self, status: StatusCode, identify: impl FnOnce() -> Option<Auth>) {
         self.auth = self.auth.take().or_else(identify);
         self.response = Some(ResponseDetails { status: status.as_str().to_owned() });

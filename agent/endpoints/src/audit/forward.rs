@@ -1,6 +1,7 @@
-//! Records a connection of `site forward` in the agent's log and in the audit log, at the hub and at the site alike.
+//! Records each `site forward` connection in the agent's log and in the audit log, both at the hub and at the site.
 //!
-//! Data is relayed only through a record, so no connection escapes the record or its time limit.
+//! Data can be relayed only through a `ForwardRecord`. This guarantees that every connection is logged and that its
+//! time limit is enforced.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -20,16 +21,16 @@ use crate::ServerApi;
 
 const NAME_BYTES_MAX: usize = 64;
 
-/// The end at which a connection is recorded, with the other parties.
+/// Says whether this agent is at the hub's end or the site's end of the connection, and identifies the other parties.
 #[derive(Clone, Copy)]
-pub(crate) enum Ends<'a> {
-    /// The local connection leads to the operator.
+pub(crate) enum ForwardSide<'a> {
+    /// This agent is at the hub, and its local connection is to the operator.
     AtHub { site: &'a str, client: Option<SocketAddr> },
-    /// The local connection leads to the target.
+    /// This agent is at the site, and its local connection is to the target.
     AtSite { hub: &'a str },
 }
 
-/// The record of one request for a connection.
+/// The details to log for one request to forward a connection.
 pub(crate) struct ForwardRecord {
     api: Arc<ServerApi>,
     id: String,
@@ -43,23 +44,23 @@ pub(crate) struct ForwardRecord {
     time_limit: Duration,
 }
 
-/// Bounds a name that another agent has sent, and removes its control characters.
+/// Truncates a name received from another agent, and keeps only its visible ASCII characters.
 fn printable(name: &str) -> String {
     name.chars().filter(char::is_ascii_graphic).take(NAME_BYTES_MAX).collect()
 }
 
 impl ForwardRecord {
-    pub(crate) fn new(api: &Arc<ServerApi>, ends: Ends<'_>, request: &ForwardRequest) -> ForwardRecord {
+    pub(crate) fn new(api: &Arc<ServerApi>, ends: ForwardSide<'_>, request: &ForwardRequest) -> ForwardRecord {
         let (own, accessor) = (api.identity.datacenter.as_str(), printable(&request.accessor));
         let (hub, site, client, accessor) = match ends {
-            Ends::AtHub { site, client } => (own, site, client, accessor),
-            Ends::AtSite { hub } => (hub, own, None, format!("hub:{accessor}")),
+            ForwardSide::AtHub { site, client } => (own, site, client, accessor),
+            ForwardSide::AtSite { hub } => (hub, own, None, format!("hub:{accessor}")),
         };
         ForwardRecord {
             api: Arc::clone(api),
             id: api.env.uuid(),
             requested: Instant::now(),
-            is_at_hub: matches!(ends, Ends::AtHub { .. }),
+            is_at_hub: matches!(ends, ForwardSide::AtHub { .. }),
             accessor,
             hub: printable(hub),
             site: printable(site),
@@ -76,7 +77,8 @@ impl ForwardRecord {
         self.audit("OperationComplete", json!({"outcome": "refused", "reason": refusal.to_string()}));
     }
 
-    /// Copies between `remote` and `local` until they end, the time limit is reached, or `revoked` resolves.
+    /// Copies data between `remote` and `local` until the streams close, the time limit is reached, or `revoked`
+    /// resolves.
     pub(crate) async fn relay(
         self,
         slot: ForwardSlot,
@@ -101,7 +103,7 @@ impl ForwardRecord {
             () = expired => "time-limit",
             copied = Box::pin(slot.copy(remote, local)) => match copied {
                 Ok(()) => "closed",
-                // The timer of the other end has fired first.
+                // The other end reached the time limit first and closed the connection.
                 Err(_) if open.record.requested.elapsed() >= open.record.time_limit => "time-limit",
                 Err(_) => "interrupted",
             },
@@ -133,7 +135,8 @@ impl ForwardRecord {
     }
 }
 
-/// A connection whose end is recorded on drop, so that a canceled task records it too.
+/// An open connection. Dropping it logs that the connection has closed, so the close is logged even if the task is
+/// canceled.
 struct OpenConnection {
     record: ForwardRecord,
     started: Instant,

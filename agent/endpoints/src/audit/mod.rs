@@ -1,8 +1,8 @@
 //! The audit log: who sent which request, and its outcome.
 //!
 //! Requests are recorded where they enter the agent: at the HTTP listener, and at the RPC handlers for forwarded
-//! requests. The agent's in-process requests pass neither. Each request yields one event before it runs and one with
-//! its status, so a request is recorded even if its client disconnects.
+//! requests. The agent's in-process requests bypass both, so they are not recorded. Each request yields a start event
+//! before it runs and a completion event with its status, so a request is recorded even if its client disconnects.
 
 mod caller;
 mod event;
@@ -81,7 +81,7 @@ impl AuditedRequest {
         Some(Box::new(AuditedRequest { log: Arc::clone(log), token, details }))
     }
 
-    /// Records the request around the future that answers it.
+    /// Wraps `answer` in a future that records the request before `answer` runs, and again after it completes.
     pub(crate) fn record_client_request<'a>(
         self: Box<Self>,
         api: &'a Api,
@@ -96,7 +96,8 @@ impl AuditedRequest {
         let mut event = Event::start(api.env.uuid(), auth, self.details);
         write(&self.log, api, &mut event);
         let response = answer.await;
-        // Serving the request may have resolved a token that was new to this agent.
+        // If the token was unknown before the request, check the cache again, because serving the request may have
+        // resolved the token.
         event.complete(status_of(&response), || caller::identify_from_cache(api, &self.token.0));
         write(&self.log, api, &mut event);
         response

@@ -1,7 +1,8 @@
-//! Hides token secrets that a client has put in the wrong place of a URL.
+//! Hides token secrets that a client has put in the wrong part of a URL.
 //!
-//! A generated secret is a UUID, and so are the IDs that an event must show. Where the two are easily confused, a UUID
-//! is recorded only if it is known to be an ID. Elsewhere, it is recorded unless it is known to be a secret.
+//! Generated secrets are UUIDs, but so are the IDs that an event must show. Clients easily confuse the two in requests
+//! for ACL routes and unknown routes. In those requests, a UUID is recorded only if it is known to be an ID. In all
+//! other requests, a UUID is recorded unless it is known to be a secret.
 
 use agent_compat::go::uuid_error;
 use agent_core::acl::record::Record;
@@ -19,8 +20,8 @@ const UUID_BYTES: usize = 36;
 const ACL_COLLECTIONS: [Collection; 4] =
     [Collection::AclToken, Collection::AclPolicy, Collection::AclRole, Collection::BindingRule];
 
-/// Returns a part of the request's URL without the UUIDs that may be secrets. The rest of the text is omitted once the
-/// result is longer than `bytes_max`, which bounds the number of lookups.
+/// Hides every UUID in `text` that may be a secret. `text` is a part of the request's URL. Once the result is longer
+/// than `bytes_max`, the rest of the text is omitted. This limit also bounds the number of UUID lookups.
 pub(super) fn without_token_secrets(api: &Api, request: &Request, text: &str, bytes_max: usize) -> String {
     let may_be_secret = |uuid: &str| {
         let is_suspect = request.path.starts_with("/v1/acl/") || route_of(&request.method, &request.path).is_none();

@@ -4,10 +4,10 @@ use agent_cluster::acl::is_delegated;
 use agent_http::message::Request;
 use hyper::Method;
 
-/// The paths that need no token and that health checks poll.
+/// The paths that are polled by health checks and need no token.
 const HEALTH_PROBE_PATHS: [&str; 2] = ["/v1/status/leader", "/v1/status/peers"];
 
-/// The path prefixes of the requests other than reads that agents send in the background.
+/// The path prefixes of the non-read requests that agents send in the background.
 const BACKGROUND_WRITE_PREFIXES: [&str; 3] =
     ["/v1/internal/connect/sign", "/v1/internal/plugin-report/", "/v1/internal/query"];
 
@@ -22,9 +22,10 @@ pub(super) fn records_client_request(request: &Request) -> bool {
 
 /// Whether to record a forwarded request.
 ///
-/// A request with a client address came from an HTTP client. A request without one may be the sender's own, such as
-/// the query of a template, so most reads are omitted. Site connections carry no client address, so their reads are
-/// recorded unless they wait for a change, as background work does.
+/// A request with a client address came from an HTTP client. A request without a client address may come from the
+/// sending agent itself, for example from a template, so most reads without an address are not recorded. Reads over
+/// site connections are an exception, because those requests never have a client address. Such a read is treated
+/// like a client's request, unless it is a blocking query (typical of background work) or is for an internal route.
 pub(super) fn records_forwarded_request(request: &Request) -> bool {
     if request.peer.is_some() {
         return records_client_request(request);

@@ -4,7 +4,7 @@
 //! zero. Durations are strings or numbers of nanoseconds.
 
 use agent_compat::duration;
-use agent_compat::go::{StrconvError, json_field_error, json_type_error, strconv_error};
+use agent_compat::go::{StrconvError, format_json_field_error, json_type_error, strconv_error};
 use agent_core::state::tables::AutopilotConfig;
 use agent_http::message::decode::parse_first_json_value;
 use serde_json::Value;
@@ -87,7 +87,7 @@ fn decode_duration_ns(value: &Value) -> Result<i64, String> {
 }
 
 fn type_mismatch_message(name: &str, wanted: &str, value: &Value) -> String {
-    json_field_error(value, &format!("AutopilotConfiguration.{name}"), wanted)
+    format_json_field_error(value, &format!("AutopilotConfiguration.{name}"), wanted)
 }
 
 #[cfg(test)]

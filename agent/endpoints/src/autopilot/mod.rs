@@ -220,8 +220,8 @@ impl ServerView {
         }
     }
 
-    /// Fills in the leader's last term and index from its own Raft statistics. Raft tracks that log position only for
-    /// followers.
+    /// Fills in the leader's last term and index from the leader's own Raft statistics, because Raft's replication
+    /// progress covers only followers.
     fn with_leader_log_position(self, stats: &agent_raft::Stats) -> Self {
         match self.leader {
             // A new leader first appends an entry, so its last log term is the current term.
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_state_lists_the_leader_as_a_voter() {
+    async fn the_autopilot_state_includes_the_leader_among_the_voters() {
         let response = get_from_single_server("/v1/operator/autopilot/state").await;
         let state: serde_json::Value = serde_json::from_slice(response.body_bytes()).unwrap();
         let id = "40e4a748-2192-161a-0510-9bf59fe950b5";
@@ -272,7 +272,7 @@ mod tests {
         assert_eq!((&state["Healthy"], &server["Healthy"]), (&json!(true), &json!(true)), "{state}");
     }
 
-    /// The recorded Consul responses do not cover this case, because Consul reports no servers for the first 2 s.
+    /// This case is not among the responses recorded from Consul, because Consul reports no servers for the first 2 s.
     #[tokio::test]
     async fn a_single_server_is_healthy_with_zero_failure_tolerance() {
         let response = get_from_single_server("/v1/operator/autopilot/health").await;

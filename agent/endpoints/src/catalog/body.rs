@@ -1,7 +1,8 @@
 //! Request bodies of `/v1/catalog/register` and `/v1/catalog/deregister`.
 //!
-//! Decoding and validation errors match Consul's. The state machine performs the checks that depend on the state. These
-//! bodies are stricter than agent definitions: they have the same shape as catalog responses.
+//! Decoding and validation errors match Consul's. The state machine performs the validation that depends on the state.
+//! These bodies must have the same shape as catalog responses, so they are decoded more strictly than agent
+//! definitions.
 
 mod check_support;
 
@@ -86,7 +87,7 @@ const SERVICE_FIELDS: &[&str] = &[
     "Proxy",
     "Connect",
     "Locality",
-    // Responses contain these fields, and clients send them back when they register.
+    // Accept the following fields, because responses contain them and clients send them back when they register.
     "Datacenter",
     "ContentHash",
     "CreateIndex",
@@ -115,7 +116,7 @@ const CHECK_FIELDS: &[&str] = &[
 /// Decodes the body of `/v1/catalog/register`.
 ///
 /// # Errors
-/// [`BodyError`].
+/// Returns a [`BodyError`] if the body is malformed or invalid.
 pub fn decode_register(body: &Value) -> Result<CatalogWrite, BodyError> {
     let fields = Fields::open(body, REGISTER_FIELDS, Source::Http, "structs.RegisterRequest")?.of("RegisterRequest");
     let node = Node {
@@ -145,7 +146,7 @@ pub fn decode_register(body: &Value) -> Result<CatalogWrite, BodyError> {
 /// precedence.
 ///
 /// # Errors
-/// [`BodyError`].
+/// Returns a [`BodyError`] if the body is malformed or invalid.
 pub fn decode_deregister(body: &Value) -> Result<CatalogWrite, BodyError> {
     let known = ["Node", "Address", "Datacenter", "ServiceID", "CheckID", "Token"];
     let fields = Fields::open(body, &known, Source::Http, "structs.DeregisterRequest")?.of("DeregisterRequest");
@@ -316,7 +317,8 @@ impl RawCheck {
     }
 }
 
-/// Rejects an incomplete session check unless it is critical, because it would stay healthy after its session ends.
+/// Rejects an incomplete session check unless its status is critical. With any other status, the check would stay
+/// healthy after its session ends.
 fn require_critical_session_check(check: &Check) -> Result<(), String> {
     match check.status {
         Status::Critical => Ok(()),
@@ -345,7 +347,7 @@ pub(crate) fn decode_txn_service(value: &Value) -> Result<Service, DecodeError> 
 /// Decodes the check of a transaction operation. The status defaults to critical.
 ///
 /// # Errors
-/// The check is malformed, with the messages of Go's decoder, or its status is unknown.
+/// The check is malformed, or its status is unknown. The messages for a malformed check match those of Go's decoder.
 pub(crate) fn decode_txn_check(value: &Value) -> Result<(Check, Option<CheckWarning>), DecodeError> {
     let empty = Value::Object(serde_json::Map::new());
     let value = if value.is_null() { &empty } else { value };
@@ -357,8 +359,8 @@ pub(crate) fn decode_txn_check(value: &Value) -> Result<(Check, Option<CheckWarn
         })?,
     };
     let modify_index = Fields::open_any(value, Source::Http, "structs.HealthCheck")?.index("ModifyIndex")?;
-    // Checks in transactions have no type, whether explicit or inferred from the definition. A session check keeps its
-    // type, because it would otherwise stop following its session.
+    // A check in a transaction is stored without a type, even if the type is explicit or can be inferred from the
+    // definition. The exception is a session check, which needs its type to keep following its session.
     let kind = if check.session_name().is_some() { SESSION_CHECK_TYPE } else { "" };
     let check = Check { status, kind: kind.to_owned(), modify_index, ..check };
     if is_incomplete_session_check {
@@ -368,7 +370,8 @@ pub(crate) fn decode_txn_check(value: &Value) -> Result<(Check, Option<CheckWarn
     Ok((check, warning))
 }
 
-/// Decodes the definition that an external monitor uses to run the check, and its `SessionName`. Skips unknown fields.
+/// Decodes a check's definition, which an external monitor uses to run the check. Also returns the definition's
+/// `SessionName`. Skips unknown fields.
 fn decode_check_definition(value: &Value) -> Result<(CheckDefinition, String), DecodeError> {
     let fields = Fields::open_any(value, Source::Http, "structs.HealthCheckDefinition")?.of("HealthCheckDefinition");
     let definition = CheckDefinition {

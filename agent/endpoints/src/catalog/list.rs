@@ -14,7 +14,8 @@ use agent_http::message::json;
 use crate::lists::{Batches, ListQuery};
 use crate::view::{CatalogServiceView, CheckView, HealthView, NodeView, ViewsById};
 
-/// The records that a query lists. Service names are lowercased, except in mesh queries, where ACLs apply to the name.
+/// The records that a query lists. Service names are lowercased. Mesh queries are the exception: they keep the name's
+/// case, because they check ACLs against the name.
 #[derive(Clone, Debug)]
 pub enum ListSubject {
     /// All nodes.
@@ -100,9 +101,9 @@ impl CatalogList<'_> {
         let instances = state.instances(&name.to_ascii_lowercase())?;
         let mut tags: Option<BTreeSet<&String>> = None;
         for HealthInstance { node, service, .. } in instances.iter().map(Arc::as_ref) {
-            // A filter match reveals the fields of a node or an instance, so only instances on readable nodes are
-            // matched.
-            if service.name == name && self.listing.lists_instance(node, service) {
+            // Consider only instances on nodes that the token may read. Otherwise the caller could learn the fields of
+            // a hidden node or instance by testing whether `filter` matches.
+            if service.name == name && self.listing.includes_instance(node, service) {
                 tags.get_or_insert_default().extend(service.tags.iter());
             }
         }
@@ -132,16 +133,16 @@ impl ListQuery for CatalogList<'_> {
     fn batches<'a>(&'a self, state: &'a State, pretty: bool) -> Batches<'a> {
         let listing = &self.listing;
         let format = RecordEncoder { datacenter: &listing.datacenter, pretty };
-        let is_listed = move |check: &&Arc<Check>| listing.lists_check(state, check);
+        let is_listed = move |check: &&Arc<Check>| listing.includes_check(state, check);
         match &self.subject {
-            _ if listing.near.is_sorting() => self.select_all_then_batch(state, pretty),
+            _ if listing.near.is_enabled() => self.select_all_then_batch(state, pretty),
             ListSubject::MeshInstances(_) | ListSubject::MeshHealth(_) => self.select_all_then_batch(state, pretty),
             ListSubject::Services => self.service_list_batches(state, pretty).into_object(),
             ListSubject::Nodes => Batches::of_records(state.nodes.values(), move |batch| {
-                format.encode_nodes(batch.iter().copied().filter(|node| listing.lists_node(node)))
+                format.encode_nodes(batch.iter().copied().filter(|node| listing.includes_node(node)))
             }),
             ListSubject::Instances(name) => Batches::reusable(table_records(state.instances(name)), move |batch| {
-                let listed = batch.iter().filter(|one| listing.lists_instance(&one.node, &one.service));
+                let listed = batch.iter().filter(|one| listing.includes_instance(&one.node, &one.service));
                 let instances = listed.map(|one| Instance { node: one.node.clone(), service: one.service.clone() });
                 format.encode_instances(&instances.collect::<Vec<_>>())
             }),
@@ -150,7 +151,8 @@ impl ListQuery for CatalogList<'_> {
                     batch.iter().copied().filter(|instance| listing.includes_health_instance(instance)),
                 )
             }),
-            // An instance includes its node, so a change of the node's metadata replaces the instance.
+            // These batches are reusable, because an instance record includes its node: a change to the node's metadata
+            // replaces the record.
             ListSubject::ServiceChecks(name) => Batches::reusable(table_records(state.instances(name)), move |batch| {
                 format
                     .encode_checks(batch.iter().flat_map(|instance| instance.service_level_checks()).filter(is_listed))

@@ -129,7 +129,7 @@ struct NodeWithServices<'a, S> {
     services: Option<S>,
 }
 
-/// Returns a node with its instances by ID, or `null` for an unregistered node.
+/// Returns a node and a map of its instances, keyed by ID. Returns `null` for an unregistered node.
 async fn show_node(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let name = required_path_name(request, "node name")?;

@@ -50,7 +50,7 @@ async fn show_node_summary(api: &ServerApi, request: &Request) -> Result<Respons
         (required_path_name(request, "node name")?, listing::listing_by_node_meta(api, request, &options));
     let query = |state: &State| {
         let QueryResult { index, value } = state.node(name);
-        let node = value.filter(|node| listing.lists_node(node));
+        let node = value.filter(|node| listing.includes_node(node));
         let encode = |node: Arc<Node>| {
             Response::json_body(
                 request,
@@ -82,7 +82,7 @@ impl ListQuery for NodeList<'_> {
 
     fn batches<'a>(&'a self, state: &'a State, pretty: bool) -> Batches<'a> {
         Batches::of_records(state.nodes.iter(), move |batch| {
-            let listed = batch.iter().filter(|(_, node)| self.0.lists_node(node));
+            let listed = batch.iter().filter(|(_, node)| self.0.includes_node(node));
             let summaries = listed.map(|(folded, node)| NodeSummary::new(state, node, folded, &self.0));
             json::encode(&Vec::from_iter(summaries), pretty)
         })
@@ -154,7 +154,7 @@ impl<'a> ServiceSummary<'a> {
     fn new(instances: &[&'a HealthInstance], datacenter: &'a str) -> Option<Self> {
         let first: &'a HealthInstance = instances.first().copied()?;
         let all = || instances.iter().copied();
-        // A node's check counts once, however many instances the node has.
+        // Count each node-level check only once, even if the node has several instances.
         let count = |status: Status| {
             let checks = all().flat_map(|one| &one.checks).map(Arc::as_ref).filter(|check| check.status == status);
             checks.map(|Check { node, id, .. }| (node, id)).collect::<BTreeSet<_>>().len()

@@ -7,7 +7,7 @@ use agent_api::definition::{self, Defaults};
 use agent_core::acl::ResolvedToken;
 use agent_core::acl::rules::Kind;
 use agent_core::digest::Digest;
-use agent_core::fleet::access::{ItemAuthorizer, Need, changes_policies};
+use agent_core::fleet::access::{ItemAuthorizer, RequiredPermission, changes_policies};
 use agent_core::fleet::desired::{Definition, ItemKind, Revision, RevisionId, store};
 use agent_core::fleet::release::Part;
 use agent_core::fleet::rollout::operations::RolloutError;
@@ -24,7 +24,7 @@ use crate::ServerApi;
 #[derive(Clone)]
 pub(super) struct LimitedCaller(Arc<ResolvedToken>);
 
-/// Returns a 403 error that says what is missing.
+/// Returns a 403 error with the given reason.
 pub(super) fn denied(reason: impl std::fmt::Display) -> ApiError {
     ApiError::new(StatusCode::FORBIDDEN, format!("{PERMISSION_DENIED_MESSAGE}: {reason}"))
 }
@@ -43,9 +43,9 @@ impl LimitedCaller {
     }
 
     /// Authorizes storing a revision whose content has been uploaded.
-    pub fn require_storable(&self, state: &State, base: RevisionId, new: &Revision) -> Result<(), ApiError> {
-        // This check comes first, because the errors of the next one can quote the content.
-        self.authorizer(state).require_own_content(new).map_err(denied)?;
+    pub fn authorize_storing_revision(&self, state: &State, base: RevisionId, new: &Revision) -> Result<(), ApiError> {
+        // Call `authorize_content_reuse` first, because the errors of `require_change` can quote the content.
+        self.authorizer(state).authorize_content_reuse(new).map_err(denied)?;
         self.authorizer(state).require_change(&stored_revision(state, base)?, new).map_err(denied)
     }
 
@@ -59,7 +59,8 @@ impl LimitedCaller {
         run_on_revisions(api, authorize).await?
     }
 
-    /// Authorizes uploading a file of a release, which needs the permission to assign some release.
+    /// Authorizes the upload of a release file. The caller needs permission to assign either an agent release or a
+    /// configuration release.
     pub fn require_release_upload(&self) -> Result<(), ApiError> {
         match Part::ALL.into_iter().any(|part| self.0.rights.allows(Access::Write, Resource::Key(part.key()))) {
             true => Ok(()),
@@ -94,27 +95,33 @@ fn stored_revision(state: &State, id: RevisionId) -> Result<Revision, ApiError> 
 }
 
 /// Returns the permissions that a service or a check needs.
-fn definition_needs(kind: ItemKind, content: &[u8]) -> Vec<Need> {
-    let Ok(Definition { body, .. }) = serde_json::from_slice(content) else { return vec![Need::WriteAcls] };
-    // A check can send a node's secret to any address, and no ACL rule covers such secrets. With the escape `$${`,
-    // placeholders could complete a reference to a secret.
+fn definition_needs(kind: ItemKind, content: &[u8]) -> Vec<RequiredPermission> {
+    let Ok(Definition { body, .. }) = serde_json::from_slice(content) else {
+        return vec![RequiredPermission::WriteAcls];
+    };
+    // Require `acl:write` if the definition refers to a node's secret, because a check can send that secret to any
+    // address and no ACL rule covers such secrets. The escape `$${` also requires `acl:write`, because placeholders
+    // could complete it to form such a reference.
     let text = body.to_string();
     if text.contains("${secret:") || text.contains("$${") {
-        return vec![Need::WriteAcls];
+        return vec![RequiredPermission::WriteAcls];
     }
     if kind == ItemKind::Check {
-        // Only the node knows which service a `service_id` belongs to.
+        // A check with a `service_id` needs write access to all services, because only the node knows which service has
+        // that ID.
         return match definition::decode_check(&body, &Defaults::file()) {
-            Ok(check) if check.service_id.is_empty() => vec![Need::WriteAllNodes],
-            Ok(_) => vec![Need::WriteAllServices],
-            Err(_) => vec![Need::WriteAllNodes, Need::WriteAllServices],
+            Ok(check) if check.service_id.is_empty() => vec![RequiredPermission::WriteAllNodes],
+            Ok(_) => vec![RequiredPermission::WriteAllServices],
+            Err(_) => vec![RequiredPermission::WriteAllNodes, RequiredPermission::WriteAllServices],
         };
     }
     let Ok(services) = definition::decode_services(&body, &Defaults::file()) else {
-        return vec![Need::WriteAllServices];
+        return vec![RequiredPermission::WriteAllServices];
     };
     let names = services.iter().flat_map(|spec| [Some(spec.service.name.clone()), spec.service.proxy_destination()]);
     // A placeholder can stand for any name.
-    let need = |name: String| if name.contains("${") { Need::WriteAllServices } else { Need::WriteService(name) };
+    let need = |name: String| {
+        if name.contains("${") { RequiredPermission::WriteAllServices } else { RequiredPermission::WriteService(name) }
+    };
     names.flatten().map(need).collect()
 }

@@ -45,8 +45,9 @@ pub(super) async fn run_on_state<T: Send + 'static>(
     spawn_blocking(move || work(&state)).await.map_err(ApiError::internal)
 }
 
-/// Waits until this server's state is current, and rejects a write at a site. A site stores its hub's blobs in the same
-/// collection, and a sweep would delete them.
+/// Waits until this server's state is current, and then fails if this datacenter is a site. A site must not accept
+/// uploads: they would share a collection with its hub's blobs, so a sweep of unused blobs would delete the hub's
+/// blobs.
 pub(super) async fn catch_up_and_require_hub(api: &ServerApi) -> Result<(), ApiError> {
     api.server().barrier().await?;
     match api.store.read(|state| state.hubs().next().map(|(hub, _)| hub.to_owned())) {
@@ -80,8 +81,8 @@ fn check_capacity(api: &ServerApi, bytes: u64) -> Result<(), ApiError> {
     Err(ApiError::new(StatusCode::CONFLICT, message))
 }
 
-/// Returns the content of a blob. The content may hold secrets, so reading it needs access to an item with that
-/// content, or else `acl:write`, the permission that reveals token secrets.
+/// Returns the content of a blob. The content may hold secrets, so the caller needs access to an item with that
+/// content. `acl:write` is also sufficient, because that permission already reveals token secrets.
 async fn download(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let caller = LimitedCaller::of(request, Kind::Fleet)?;
     let digest = Digest::parse(request.path_after_pattern()).map_err(ApiError::bad_request)?;
@@ -149,7 +150,7 @@ async fn seal(api: &ServerApi, blob: BlobRef) -> Result<(), ApiError> {
 /// Stores several small blobs, each of which fits in one chunk.
 async fn upload_small_blobs(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     catch_up_and_require_hub(api).await?;
-    // The decoder's error would quote the body.
+    // Discard the decoder's error, because it would quote the body.
     let texts = serde_json::from_slice::<Vec<String>>(&request.body).ok().filter(|all| all.len() <= UPLOAD_BLOBS_MAX);
     let decode = |text: &String| STANDARD.decode(text).ok().filter(|content| content.len() <= CHUNK_BYTES);
     let contents: Vec<_> = texts.and_then(|texts| texts.iter().map(decode).collect()).ok_or_else(|| {

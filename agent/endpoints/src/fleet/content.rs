@@ -59,7 +59,7 @@ pub fn check_definition(kind: ItemKind, definition: &Definition) -> Result<Defin
                 return Err(local_only_field_error("token"));
             }
             let name = services.first().map(|spec| spec.service.id.clone()).unwrap_or_default();
-            restrictions::check_service_id(&name)?;
+            restrictions::validate_service_id(&name)?;
             let checks = services.into_iter().flat_map(|service| service.checks).collect();
             (name, checks, definition::warnings_of(body, &[], Source::File))
         }
@@ -88,7 +88,7 @@ fn check_command(field: &str, words: &[String], example: &str) -> Result<(), Str
 
 /// Validates a health check definition. Returns the name of the plugin that the check uses, if any.
 fn validate_health_check(check: &CheckSpec) -> Result<Option<String>, String> {
-    restrictions::check_check_id(&check.id)?;
+    restrictions::validate_check_id(&check.id)?;
     if !check.token.is_empty() {
         return Err(local_only_field_error("token"));
     }
@@ -132,8 +132,8 @@ fn check_template(body: &Value) -> Result<DefinitionSummary, String> {
     Ok(DefinitionSummary { name: template.destination, plugins, policies, warnings: settings.warnings })
 }
 
-/// Validates a template's destination path. Character restrictions apply only to the file name. A site's template
-/// directories may have any name, and only the site knows which part of the path is such a directory.
+/// Validates a template's destination path. Character restrictions apply only to the file name, because a site's
+/// template directories may have any name, and only the site knows which part of the path is such a directory.
 fn check_destination(destination: &str) -> Result<(), String> {
     let mut names = destination.strip_prefix('/').unwrap_or_default().rsplit('/');
     match names.next().is_some_and(restrictions::is_file_name) && names.all(|name| !matches!(name, "" | "." | "..")) {
@@ -171,7 +171,8 @@ pub fn check_policy(policy: &PolicyItem) -> Result<(), String> {
     rules::validate(&policy.rules, RuleSyntax::Current).map_err(|error| error.to_string())
 }
 
-/// Returns a warning for each distinct ACL policy of a revision that names an unknown resource.
+/// Returns a warning for each ACL policy in `revision` whose rules name an unknown resource. Identical policies get one
+/// warning.
 pub(super) fn policy_warnings(revision: &Revision, content: impl Fn(&BlobRef) -> Option<Vec<u8>>) -> Vec<String> {
     let policies = revision.items().filter(|item| item.kind == ItemKind::Policy);
     let distinct: BTreeSet<_> = policies.map(|item| (&item.name, item.content)).collect();
@@ -182,7 +183,8 @@ pub(super) fn policy_warnings(revision: &Revision, content: impl Fn(&BlobRef) ->
     distinct.into_iter().filter_map(warning).collect()
 }
 
-/// Validates a plugin file and its signature. `component` is set if the file is the release of that component.
+/// Validates a plugin file and its signature. If the file is a plugin release, `component` is the digest of the
+/// WebAssembly component that the release must belong to.
 ///
 /// # Errors
 /// The file has another format, or its signature is wrong or not trusted.
@@ -243,7 +245,7 @@ pub fn check_revision(
 /// The other items on which the validity of an item depends.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct ItemDependencies {
-    /// The file of a plugin block, or the component of a release.
+    /// For a plugin block, the plugin's file. For a plugin release, the WebAssembly component that it belongs to.
     file: Option<BlobRef>,
     /// The signature of a plugin file.
     signature: Option<BlobRef>,
@@ -297,7 +299,7 @@ fn check_content(
 ) -> Result<(), String> {
     let read = |blob: &BlobRef| content(blob).ok_or_else(|| format!("the blob {} is missing", blob.digest));
     let bytes = read(&item.content)?;
-    // The decoder's error would quote the content.
+    // Discard the decoder's error, because it would quote the content.
     let malformed = |_| "the content is not the JSON of such an item".to_owned();
     match item.kind {
         ItemKind::Prefix | ItemKind::Key | ItemKind::PluginSignature => Ok(()),

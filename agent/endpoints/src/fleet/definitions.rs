@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use agent_api::definition::{Defaults, decode_services};
-use agent_core::acl::node_token::{DefinitionUse, HubGrants};
+use agent_core::acl::node_token::{DefinitionRequirements, HubGrants};
 use agent_core::fleet::applied::{self, NamedDefinition, NodeDefinitions};
 use agent_core::fleet::desired::ItemKind;
 use agent_core::state::tables::Collection;
@@ -20,8 +20,8 @@ use crate::routes::{Route, ServingLocation, route};
 pub(crate) const ROUTES: &[Route] =
     &[route!(GET "/v1/internal/hub-definitions/" => show).with_serving_location(ServingLocation::Ours)];
 
-/// The maximum number of blob documents for which definitions are decoded inline. Decoding more documents may take too
-/// long for a runtime thread.
+/// Definitions are decoded inline if there are at most this many blob documents. Decoding more documents could block a
+/// runtime thread for too long.
 const INLINE_DECODE_DOCUMENTS_MAX: usize = 16;
 
 /// Decodes the definitions of the applied bundle.
@@ -34,20 +34,22 @@ pub(crate) async fn derive_grants(state: Arc<State>) -> HubGrants {
     if state.applied_bundle_record().is_none() {
         return HubGrants::default();
     }
-    run_on_bundle(state, |state| HubGrants::of(state, definition_use)).await
+    run_on_bundle(state, |state| HubGrants::of(state, summarize_definition_for_grants)).await
 }
 
-fn definition_use(NamedDefinition { kind, definition, .. }: &NamedDefinition) -> Option<DefinitionUse> {
+fn summarize_definition_for_grants(
+    NamedDefinition { kind, definition, .. }: &NamedDefinition,
+) -> Option<DefinitionRequirements> {
     match kind {
         ItemKind::Service => {
             let specs = decode_services(&definition.body, &Defaults::file()).ok()?;
             let services = || specs.iter().map(|spec| &spec.service);
             let names = services().flat_map(|service| [Some(service.name.clone()), service.proxy_destination()]);
             let has_proxy = services().any(|service| !service.kind.is_empty());
-            Some(DefinitionUse::Service { names: names.flatten().collect(), has_proxy })
+            Some(DefinitionRequirements::Service { names: names.flatten().collect(), has_proxy })
         }
         ItemKind::Template => {
-            Some(DefinitionUse::Template { policies: check_definition(*kind, definition).ok()?.policies })
+            Some(DefinitionRequirements::Template { policies: check_definition(*kind, definition).ok()?.policies })
         }
         _ => None,
     }
@@ -65,8 +67,9 @@ async fn run_on_bundle<T: Send + 'static>(state: Arc<State>, work: fn(&State) ->
     }
 }
 
-/// Returns the definitions that may apply to a node. Every client agent sends this query, so it requires a permission
-/// only once a bundle has been applied. Until then, and with `?index-only`, the response is an empty object.
+/// Returns the definitions that may apply to a node. Every client agent sends this query, so the query requires
+/// `node:write` only after a bundle has been applied. The response is an empty object if no bundle has been applied, or
+/// if `?index-only` is set.
 async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let (node, options) = (request.path_after_pattern(), ReadOptions::parse(api, request)?);
     let snapshot = |state: &State| QueryResult {

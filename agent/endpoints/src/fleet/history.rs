@@ -48,7 +48,7 @@ pub(crate) fn origin(api: &ServerApi, request: &Request) -> Origin {
     Origin { accessor: Some(accessor.unwrap_or_default()), now_ms: api.env.clock.wall_ms() }
 }
 
-/// Writes a change as [`update`] does, together with its events in the history.
+/// Writes a change as [`update`] does. The same write adds the change's events to the fleet's history.
 pub(crate) async fn update_with_history<Ops: IntoIterator<Item = DocumentOp>>(
     api: &ServerApi,
     request: &Request,
@@ -58,7 +58,8 @@ pub(crate) async fn update_with_history<Ops: IntoIterator<Item = DocumentOp>>(
         .await
 }
 
-/// Records a restore that has just finished. A restore replaces the state, so its event needs a separate write.
+/// Adds a history event for a snapshot restore that has just finished. The event needs a separate write, because the
+/// restore replaces the whole state.
 pub(crate) async fn record_restore(api: &ServerApi, request: &Request) {
     let event = |state: &State| -> Result<Vec<DocumentOp>, ApiError> {
         if !state.is_hub() {

@@ -1,4 +1,4 @@
-//! Shows and ends the hold on delivery that follows a restore.
+//! Endpoints for the delivery hold: after a restore, the hub delivers no revisions to its sites until the hold ends.
 
 use agent_api::hold::{ConfirmEffect, HeldSite, HoldView};
 use agent_api::site::timestamp;
@@ -34,7 +34,7 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
             lost_label_changes: site.record.lost_label_changes(hold.since_ms),
             name: site.name.clone(),
         }));
-        // Each site may have a bundle of its own, which takes time to compute.
+        // Yield after each site, because each site may have its own bundle, which takes time to compute.
         tokio::task::yield_now().await;
     }
     let view = HoldView { since: timestamp(hold.since_ms), stable, canceled: hold.canceled, sites };
@@ -53,7 +53,8 @@ async fn confirm(api: &ServerApi, request: &Request) -> Result<Response, ApiErro
     Ok(Response::json(request, api.limits.pretty, &true))
 }
 
-/// Describes what a restore that has just finished means for the sites. Returns `None` without a desired state.
+/// Returns a notice about how the just-finished snapshot restore affects the sites. Returns `None` if the fleet has no
+/// desired state.
 pub(crate) fn restore_notice(state: &State) -> Option<String> {
     let stable = state.rollout_head()?.stable;
     Some(match state.delivery_hold() {

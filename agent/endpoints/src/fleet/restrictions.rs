@@ -1,4 +1,5 @@
-//! Restrictions on definitions from a hub. The hub checks them before it stores a revision, and each site enforces them.
+//! Restrictions on definitions from a hub. The hub checks them before it stores a revision, and each site enforces
+//! them.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -8,8 +9,8 @@ use agent_core::state::catalog::{NODE_MAINTENANCE_ID, SERF_HEALTH, SERVICE_MAINT
 use agent_render::language::{FunctionError, Functions};
 use agent_render::{Delimiters, Dialect, Template, Value};
 
-/// The template functions that run commands, use Vault, or read or write the node's files, environment, output or
-/// private keys.
+/// The template functions that a hub may not use. They run commands, use Vault, or access the node's files,
+/// environment, output or private keys.
 pub const DENIED_FUNCTIONS: [&str; 12] = [
     "plugin",
     "file",
@@ -32,7 +33,7 @@ pub const COMMAND_TIMEOUT_MAX: Duration = Duration::from_secs(300);
 ///
 /// # Errors
 /// The ID is `consul`, which is reserved for the servers' own service.
-pub fn check_service_id(id: &str) -> Result<(), String> {
+pub fn validate_service_id(id: &str) -> Result<(), String> {
     if id == "consul" { Err("the service ID \"consul\" is reserved".to_owned()) } else { Ok(()) }
 }
 
@@ -40,7 +41,7 @@ pub fn check_service_id(id: &str) -> Result<(), String> {
 ///
 /// # Errors
 /// The ID is reserved for a built-in check.
-pub fn check_check_id(id: &str) -> Result<(), String> {
+pub fn validate_check_id(id: &str) -> Result<(), String> {
     let is_reserved = [SERF_HEALTH, NODE_MAINTENANCE_ID].contains(&id) || id.starts_with(SERVICE_MAINTENANCE_PREFIX);
     if is_reserved { Err(format!("the check ID {id:?} is reserved")) } else { Ok(()) }
 }
@@ -81,8 +82,8 @@ pub fn check_template(name: &str, contents: &str, delimiters: &Delimiters) -> Re
     })
 }
 
-/// The function set for parsing a hub's template, which rejects the denied functions. The renderer also rejects calls
-/// to them.
+/// The function set that is used to parse a hub's template. The set excludes the denied functions. The renderer also
+/// rejects calls to those functions.
 struct AllowedFunctions;
 
 impl Functions for AllowedFunctions {

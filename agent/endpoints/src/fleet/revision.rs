@@ -89,7 +89,7 @@ struct Submission {
 
 /// The next step of a [`Submission`].
 enum SubmissionStep {
-    /// The client must upload the missing blobs. The sweep is set if the blob store has no space for them yet.
+    /// The client must upload the missing blobs. The `Sweep` is present if the blob store has no space for them yet.
     Upload(Vec<MissingBlob>, Option<Sweep>),
     /// The revision is new. The strings are warnings about its policies.
     Store(RevisionHeader, Vec<DocumentOp>, Vec<String>),
@@ -169,14 +169,14 @@ impl Submission {
             return Ok(upload_step(state, &blobs));
         }
         if let Some(caller) = &self.caller {
-            caller.require_storable(state, base, &revision)?;
+            caller.authorize_storing_revision(state, base, &revision)?;
         }
         fail_if_any_errors(content::check_revision(&revision, |blob| state.blob(blob), &self.trusted))?;
         let (id, accessor) = (next_revision_id(state), self.accessor.clone());
         let header = RevisionHeader { id, created_ms: self.now_ms, base, author, accessor, message, manifest };
         let stable = state.revision_header(base).filter(|stable| stable.manifest == manifest);
-        // A repeated request reuses the revision that it created. A revision that has been rolled out is not reused,
-        // because sites may have rejected it under that number.
+        // A repeated request reuses the revision that the first request created. A revision that has been rolled out is
+        // not reused, because sites may have rejected it under that number.
         let repeated = state.revision_header(store::newest_revision_id(state)).filter(|newest| {
             newest.id != head.rollout.to
                 && *newest == RevisionHeader { id: newest.id, created_ms: newest.created_ms, ..header.clone() }
@@ -189,7 +189,8 @@ impl Submission {
     /// Decodes the manifest and validates its structure.
     fn decode(&self, state: &State, text: &[u8]) -> Result<Revision, ApiError> {
         let assignments = serde_json::from_slice(text).map_err(|error| {
-            // The error can quote the blob, which may be the content of an item that the caller may not read.
+            // Show the decoder's error only to a caller with full control. The error can quote the blob, which may be
+            // the content of an item that a limited caller may not read.
             let detail = if self.caller.is_some() { String::new() } else { format!(": {error}") };
             ApiError::bad_request(format!("the manifest is not a list of assignments{detail}"))
         })?;

@@ -73,7 +73,7 @@ async fn the_server_validates_every_item_of_a_revision() {
 }
 
 #[tokio::test]
-async fn an_interrupted_upload_resumes_and_a_corrupt_upload_restarts() {
+async fn an_upload_is_resumed_after_an_interruption_and_restarted_if_its_data_is_corrupt() {
     let api = start_hub().await;
     let value: Vec<u8> = (0..3 * CHUNK_BYTES + 5).map(|at| (at % 251) as u8).collect();
     let blob = BlobRef::of(&value);
@@ -102,7 +102,7 @@ async fn an_interrupted_upload_resumes_and_a_corrupt_upload_restarts() {
 }
 
 #[tokio::test]
-async fn storing_a_revision_beyond_the_limit_deletes_the_oldest_revision_and_its_blobs() {
+async fn the_oldest_revision_and_its_blobs_are_deleted_when_the_revision_limit_is_exceeded() {
     let api = start_hub().await;
     for number in 1..=REVISIONS_MAX + 1 {
         assert_eq!(submit_value(&api, number.to_string().as_bytes()).await.0, 200);

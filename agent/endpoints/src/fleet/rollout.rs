@@ -52,7 +52,8 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     if !options.filter.is_empty() {
         return Err(ApiError::bad_request("?filter= is not supported for rollouts"));
     }
-    // Late failures come from reports, which have no Raft index. The history records each of them, and has one.
+    // Raise the response's index to that of the latest failure in the history. A late failure arrives in a site's
+    // report, which has no Raft index, so the index must come from the failure's history event.
     let query = |state: &State| QueryResult {
         index: state.documents_change_index(Collection::Rollout).max(history::latest_failure_index(state)),
         value: rollout_status(api, state),
@@ -63,18 +64,18 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     Ok(found.json(api, request, &found.value))
 }
 
-/// Adds what the reports of the sites say about the rollout.
+/// Adds the information from the sites' reports to the rollout status.
 fn add_reported_state(api: &ServerApi, status: &mut DeliveryStatus) {
     let Some(view) = status.rollout.as_mut().filter(|_| status.hold.is_none()) else { return };
     view.updated_outside_window = api.fleet.count_sites_outside_window(view.to);
     let head = api.store.read(State::rollout_head);
     let Some(head) = head.filter(|head| head.rollout.id == view.id && !view.phase.is_active()) else { return };
     let sites = api.fleet.site_states();
-    (view.late_failure_count, view.late_failures) = count_and_list(late_failures(&head.rollout, &sites));
-    (view.undo_failure_count, view.undo_failures) = count_and_list(undo_failures(&head.rollout, &sites));
+    (view.late_failure_count, view.late_failures) = count_and_list_failed_sites(late_failures(&head.rollout, &sites));
+    (view.undo_failure_count, view.undo_failures) = count_and_list_failed_sites(undo_failures(&head.rollout, &sites));
 }
 
-fn count_and_list(failures: Vec<LateFailure<'_>>) -> (usize, Vec<FailedSite>) {
+fn count_and_list_failed_sites(failures: Vec<LateFailure<'_>>) -> (usize, Vec<FailedSite>) {
     let count = failures.len();
     let listed = failures.into_iter().take(FAILED_SITES_MAX);
     (count, listed.map(|failure| FailedSite { site: failure.site.to_owned(), reason: failure.reason }).collect())
@@ -92,7 +93,8 @@ async fn start(api: &ServerApi, request: &Request) -> Result<Response, ApiError>
     }
     let (sites, now_ms) = (api.fleet.rollout_sites(), api.env.clock.wall_ms());
     update_with_history(api, request, |state| match state.delivery_hold() {
-        // The sites may not run the stable revision, so the changed items are unknown.
+        // Reject a limited caller during a hold. The sites might not be running the stable revision, so it is unknown
+        // which items the rollout would change.
         Some(_) if caller.is_some() => Err(denied("the first rollout after a restore needs acl = \"write\"")),
         _ => operations::start(state, &start, &sites, now_ms).map_err(api_error),
     })
@@ -119,7 +121,8 @@ async fn expedite(api: &ServerApi, request: &Request) -> Result<Response, ApiErr
     advance_rollout(api, request, Action::Expedite).await
 }
 
-/// Applies an action that sends the revision to more sites, and so needs the permissions that starting it needs.
+/// Applies an action that sends the revision to more sites. The caller therefore needs the same permissions as for
+/// starting the rollout.
 async fn advance_rollout(api: &ServerApi, request: &Request, action: Action) -> Result<Response, ApiError> {
     let Some(caller) = LimitedCaller::of(request, Kind::Fleet)? else {
         return apply_rollout_action(api, request, action, |_| Ok(())).await;
@@ -129,8 +132,9 @@ async fn advance_rollout(api: &ServerApi, request: &Request, action: Action) -> 
     apply_rollout_action(api, request, action, |latest| require_same_rollout(&authorized, latest)).await
 }
 
-/// Undoes the latest rollout. The caller chooses no content, and so needs no permissions for items. But undoing a
-/// complete rollout could bring back permissions that the rollout has revoked.
+/// Undoes the latest rollout. The caller chooses no content, and so needs no permissions for items. Undoing a complete
+/// rollout that changed an ACL policy needs `acl:write`, because it could bring back permissions that the rollout has
+/// revoked.
 async fn undo(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     if LimitedCaller::of(request, Kind::Rollout)?.is_none() {
         return apply_rollout_action(api, request, Action::Undo, |_| Ok(())).await;
@@ -153,7 +157,7 @@ fn require_same_rollout(authorized: &Rollout, latest: &Rollout) -> Result<(), Ap
     if authorized.id == latest.id { Ok(()) } else { Err(api_error(RolloutError::Superseded(authorized.id))) }
 }
 
-/// Changes the latest rollout, if `authorize` accepts that rollout as it is at the time of the write.
+/// Changes the latest rollout if `authorize` accepts it. `authorize` sees the rollout's state at the time of the write.
 async fn apply_rollout_action(
     api: &ServerApi,
     request: &Request,

@@ -30,7 +30,8 @@ async fn write(api: &ServerApi, request: &Request) -> Result<Response, ApiError>
     let body: Window = serde_json::from_slice(&request.body)
         .map_err(|error| ApiError::bad_request(format!("Request decode failed: {error}")))?;
     api.store.read(|state| window::write(state, name, body.clone())).map_err(ApiError::bad_request)?;
-    // Without a leader, the barrier fails, whereas the feature level would be awaited without a timeout.
+    // Run the barrier first, because the barrier fails if there is no leader, whereas `try_reach_level` would wait
+    // without a timeout.
     api.server().barrier().await?;
     api.levels
         .try_reach_level(SAFE_ROLLOUTS)

@@ -11,7 +11,7 @@ use crate::lists::{Batches, ListQuery};
 /// One request's query for the entries or key names under a prefix.
 pub(super) struct KeyList<'a> {
     pub names: &'a KeyLookupNames<'a>,
-    /// The separator if only key names are listed.
+    /// The separator for a list of key names; `None` for a list of entries.
     pub separator: Option<&'a str>,
     pub authorizer: &'a Authorizer,
 }

@@ -16,8 +16,8 @@ const RECORDS_PER_BATCH_MAX: usize = 64;
 /// The value size in bytes above which a KV entry ends its batch. This bounds the size of a batch.
 const BATCH_END_VALUE_THRESHOLD_BYTES: usize = 4 << 10;
 
-/// The estimated memory per record in a [`BatchId`], in bytes. Includes an allowance for the addresses of replaced
-/// records.
+/// The estimated memory per record in a [`BatchId`], in bytes. Includes an allowance for replaced records, which stay
+/// allocated while the ID refers to them.
 const BATCH_ID_BYTES_PER_RECORD: usize = 48;
 
 /// A state record that can appear in a list. A change to the record replaces its `Arc`.
@@ -51,7 +51,7 @@ impl ListRecord for KvEntry {
     }
 }
 
-/// Whether a batch ends at this key. True for one key in [`RECORDS_PER_BATCH_MEAN`].
+/// Whether a batch ends at this key. On average, true for one out of every [`RECORDS_PER_BATCH_MEAN`] keys.
 fn is_boundary((first, second): (&str, &str)) -> bool {
     let hash =
         |hash, text: &str| text.bytes().fold(hash, |hash: u64, byte| hash.wrapping_mul(257).wrapping_add(byte.into()));
@@ -60,7 +60,7 @@ fn is_boundary((first, second): (&str, &str)) -> bool {
 
 /// The identity of a batch: the addresses of its records. Two batches with the same identity have the same records.
 ///
-/// The identity keeps no record alive, but prevents the reuse of the records' addresses.
+/// The identity holds weak references, which keep no record alive but prevent the reuse of the records' addresses.
 #[derive(Debug)]
 pub(super) struct BatchId(Vec<Weak<dyn Send + Sync>>);
 

@@ -21,7 +21,7 @@ const WORK_PER_SLICE_BYTES: usize = 96 << 10;
 /// The cost of filtering one record, expressed in bytes of JSON encoded in the same time.
 const WORK_PER_RECORD_BYTES: usize = 64;
 
-/// How many bytes are copied in the time that one byte is encoded.
+/// The number of bytes that can be copied in the time that it takes to encode one byte.
 const COPY_TO_ENCODE_SPEED_RATIO: usize = 8;
 
 /// The size in bytes below which a single-batch body is not cached, because encoding it is as fast as looking it up.
@@ -55,7 +55,8 @@ impl EncodedList {
         EncodedList { index, body: value.into(), is_filtered, batches: 1, spans: BTreeMap::new() }
     }
 
-    /// Returns the body with its index. If ACLs filtered the list, records that in the request's authorizer.
+    /// Returns the body with its index. If ACLs filtered the list, also sets the denied flag in the request's
+    /// authorizer.
     pub fn result(&self, authorizer: &Authorizer) -> QueryResult<Bytes> {
         if self.is_filtered {
             authorizer.set_denied_flag();
@@ -96,7 +97,8 @@ impl<'a> Encoder<'a> {
     }
 
     pub async fn encode(mut self, query: &dyn ListQuery, state: &State) -> EncodedList {
-        // Earlier denials of this request must not be attributed to the shared list.
+        // Clear the denied flag first, so that ACL denials from earlier in this request do not mark the shared list as
+        // filtered.
         let had_refused = self.authorizer.take_denied_flag();
         let Batches { brackets, batches } = query.batches(state, self.pretty);
         let mut list = EncodedList {
@@ -158,8 +160,8 @@ impl<'a> Encoder<'a> {
         body.into()
     }
 
-    /// Adds `work` to the total, and lets other tasks run after each slice of work. The first slice needs no permit, so
-    /// small lists never wait.
+    /// Adds `work` to the total, and lets other tasks run after each slice of work. Continuing past the first slice
+    /// requires a permit from `large_lists`, so only large lists ever wait.
     async fn add_work_and_maybe_yield(&mut self, work: usize) {
         self.work += work;
         if self.work < WORK_PER_SLICE_BYTES {

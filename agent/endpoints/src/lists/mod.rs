@@ -1,6 +1,7 @@
 //! Encodes lists of records at a cost proportional to the size of the change, without stalling the runtime.
 //!
-//! - A list is encoded once per query, set of permissions and index. Concurrent requests wait for that result.
+//! - A list is encoded only once for each combination of query, permissions and index. Concurrent requests wait for
+//!   that result.
 //! - After a change, only the batches with changed records are filtered and encoded (`batch`). The rest is copied
 //!   from the previous body (`encoder`).
 //! - A large list is encoded in slices, between which other tasks run. Only a few such lists are in progress at once.
@@ -62,7 +63,7 @@ type SharedEncodingSlot = Arc<tokio::sync::Mutex<Option<Arc<EncodedList>>>>;
 
 #[derive(Debug, Default)]
 struct ListCacheEntries {
-    /// The lists by cache key. The number is the position of the list in `by_age`.
+    /// The lists by cache key. Each `u64` is the list's key in `by_age`.
     lists: BTreeMap<Arc<str>, (u64, Arc<EncodedList>)>,
     by_age: BTreeMap<u64, Arc<str>>,
     bytes: usize,
@@ -71,7 +72,7 @@ struct ListCacheEntries {
 }
 
 impl ListCache {
-    /// Creates a cache of at most `bytes_max`.
+    /// Creates a cache that holds at most `bytes_max` bytes.
     pub fn new(bytes_max: usize) -> Self {
         let (large_lists, blocking_thread) =
             (Semaphore::new(CONCURRENT_LARGE_ENCODINGS_MAX), Arc::new(Semaphore::new(1)));
@@ -186,7 +187,7 @@ struct EncodingTurn<'a> {
     membership: EncodingSlotUserGuard<'a>,
 }
 
-/// A guard that counts a request as a member of its [`SharedEncodingSlot`] until the guard is dropped.
+/// Counts a request as a user of a [`SharedEncodingSlot`] until this guard is dropped.
 struct EncodingSlotUserGuard<'a> {
     cache: &'a ListCache,
     key: &'a str,

@@ -235,7 +235,7 @@ fn state_with_web_instances(instances: usize) -> Arc<State> {
 }
 
 #[tokio::test]
-async fn concurrent_requests_share_one_encoding_of_the_changed_part_of_a_list() {
+async fn only_the_changed_part_of_a_list_is_reencoded_and_concurrent_requests_share_the_result() {
     let (cache, request, counting, mut state) =
         (ListCache::new(8 << 20), request("/", None), CountingAuthorizer::default(), state_with_web_instances(1000));
     let list = counting.web_health_list();
@@ -251,7 +251,7 @@ async fn concurrent_requests_share_one_encoding_of_the_changed_part_of_a_list() 
 }
 
 #[tokio::test]
-async fn concurrent_requests_share_one_encoding_of_a_list_that_is_too_large_to_cache() {
+async fn a_list_is_encoded_once_for_concurrent_requests_even_if_it_is_too_large_to_cache() {
     let (cache, request, counting, state) =
         (ListCache::new(1000), request("/", None), CountingAuthorizer::default(), state_with_web_instances(1000));
     let list = counting.web_health_list();

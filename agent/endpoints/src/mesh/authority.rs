@@ -30,7 +30,7 @@ pub(super) const ROUTES: &[Route] = &[
     route!(PUT "/v1/connect/ca/configuration" => set_ca_configuration).needs(Access::Write, Resource::Operator),
 ];
 
-/// The setting that is echoed as the provider state, as in Consul.
+/// The CA setting whose value is returned as the provider state, as in Consul.
 const PROVIDER_STATE_SETTING: &str = "test_state";
 
 /// Returns a CA root in Consul's JSON format.
@@ -87,7 +87,8 @@ async fn get_ca_configuration(api: &ServerApi, request: &Request) -> Result<Resp
             .into_iter()
             .collect();
     config.extend(stored.content.known.config.clone());
-    // Omit the private key. Earlier versions stored it here if the setting was spelled `private_key`.
+    // Omit the private key. Earlier versions stored the key in this config map if the setting was spelled
+    // `private_key`.
     config.retain(|name, _| ca_config::canonical_name(name) != Some(PRIVATE_KEY_SETTING));
     let state = config.get(PROVIDER_STATE_SETTING).cloned();
     let view = json!({

@@ -18,7 +18,7 @@ pub(super) const ROUTES: &[Route] =
     &[route!(GET "/v1/discovery-chain/" => show), route!(POST "/v1/discovery-chain/" => show)];
 
 /// Returns a duration field as a string. Clients may also send the duration as a number of nanoseconds.
-fn duration_of(body: &Value, name: &str) -> String {
+fn duration_field_as_string(body: &Value, name: &str) -> String {
     match field_of(body, name) {
         Some(Value::Number(number)) => duration::format(number.as_i64().unwrap_or(0)),
         _ => string_field_or_empty(body, name).to_owned(),
@@ -39,7 +39,7 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
         service,
         datacenter: request.parameter("compile-dc").unwrap_or_default(),
         protocol: string_field_or_empty(&body, "OverrideProtocol").to_owned(),
-        connect_timeout: duration_of(&body, "OverrideConnectTimeout"),
+        connect_timeout: duration_field_as_string(&body, "OverrideConnectTimeout"),
         mesh_gateway: string_field_or_empty(&gateway, "Mode").to_owned(),
         ..ChainRequest::default()
     };

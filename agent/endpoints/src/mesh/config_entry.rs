@@ -56,8 +56,8 @@ async fn put(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     ))
 }
 
-/// Adds a response header for each warning. A warning names a part of an entry that does not behave as written. The
-/// body keeps the format that Consul's clients expect.
+/// Adds a response header for each warning. A warning names a part of a config entry that does not behave as written.
+/// Warnings go in headers so that the body keeps the format that Consul's clients expect.
 fn with_warnings(mut warnings: Vec<String>, mut response: Response) -> Response {
     if warnings.len() > WARNINGS_MAX {
         let omitted = warnings.drain(WARNINGS_MAX - 1..).count();
@@ -104,7 +104,8 @@ async fn list_entries_with_warnings(api: &ServerApi, request: &Request) -> Resul
         if !warnings.is_empty() {
             views.push(json!({"Kind": entry.kind, "Name": entry.name, "Warnings": warnings}));
         }
-        // Compiling regular expressions and key sets takes time.
+        // Let other tasks run, because finding an entry's warnings compiles regular expressions and key sets, which
+        // takes time.
         tokio::task::consume_budget().await;
     }
     Ok(found.json(api, request, &views))
@@ -137,8 +138,8 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     })
 }
 
-/// Parses the `filter` parameter for a list of entries. The filter's selectors must start with fields of the listed
-/// `kind`.
+/// Parses the `filter` parameter for a list of entries. Each selector in the filter must start with a field that
+/// entries of this `kind` have.
 fn list_filter(request: &Request, kind: Option<Kind>) -> Result<Filter, ApiError> {
     let filter = crate::agent::service::compile_filter_parameter(request, RecordKind::ConfigEntries)?;
     let known = field_order(kind);

@@ -44,8 +44,8 @@ fn is_established(state: &State, peer: &str) -> bool {
     state.peer(peer).is_some_and(|peering| !peering.content.known.authority.is_empty())
 }
 
-/// Returns the empty result of a query for an unknown peer; `None` if the peering is established while the query
-/// blocks.
+/// Returns the empty result of a query for an unknown peer. Returns `None` if the peering becomes established while the
+/// query blocks.
 async fn unknown_peer_response(
     api: &ServerApi,
     request: &Request,
@@ -62,8 +62,8 @@ async fn unknown_peer_response(
         _ => json!([]),
     };
     let options = ReadOptions::parse(api, request)?;
-    // Block only on `UNKNOWN_PEER_INDEX`. Any other index came from a peer that has since been deleted, so the result
-    // has already changed.
+    // Block only if the request's index is `UNKNOWN_PEER_INDEX`. Any other index came from a peer that has since been
+    // deleted, so the result has already changed.
     let index = if options.index == UNKNOWN_PEER_INDEX { options.index } else { 0 };
     let query = |state: &State| {
         let exists = is_established(state, peer);
@@ -97,7 +97,7 @@ pub async fn forward_to_peer(
         }
     }
     let mut response = api.forward_to_remote(RemoteTarget::Peer(peer), request).await?;
-    // The token may have lost permissions while the peer held a blocking query.
+    // Authorize again, because the token may have lost permissions while the query was blocked at the peer.
     resolve_token_on_server(api, request, route).await?;
     authorize(request)?;
     if route.pattern == "/v1/catalog/services" && response.status.is_success() {
@@ -113,11 +113,11 @@ pub(super) fn index_of(response: &Response) -> Index {
     response.headers.get(&names::INDEX).and_then(|index| index.to_str().ok()?.parse().ok()).unwrap_or(0)
 }
 
-/// Serves a peer's query from the services exported to it. A change of the exports wakes the query and raises its
-/// index.
+/// Serves a peer's query from the services exported to that peer. A change to the exports wakes the query and raises
+/// the query's index.
 ///
 /// # Errors
-/// The handler's errors.
+/// Returns any error from `handler`.
 pub async fn answer_peer_query(
     api: &ServerApi,
     request: &mut Request,
@@ -148,8 +148,8 @@ pub async fn answer_peer_query(
                 response.set_static_header(&names::INDEX, index.into());
                 return Ok(response);
             }
-            // The exports changed during the query, so repeat it without blocking. A proxy may have been registered
-            // together with a new instance.
+            // The peer's permissions changed during the query, so repeat the query without blocking. For example, the
+            // exports may have changed, or a proxy may have been registered together with a new instance.
             Some(_) => request.query.retain(|(name, _)| name != "index"),
             None => {}
         }

@@ -207,11 +207,15 @@ async fn delete(api: &ServerApi, request: &Request) -> Result<Response, ApiError
     check_id(id).map_err(|why| ApiError::internal(format!("Intention lookup failed: {why}")))?;
     let before = api.store.read(|state| Intention::by_id(state, id));
     let before = before.ok_or_else(|| ApiError::internal(format!("Cannot delete non-existent intention: '{id}'")))?;
-    remove(api, request, &before).await?;
+    authorize_and_delete_intention(api, request, &before).await?;
     Ok(Response::json(request, api.limits.pretty, &true))
 }
 
-async fn remove(api: &ServerApi, request: &Request, before: &Intention) -> Result<(), ApiError> {
+async fn authorize_and_delete_intention(
+    api: &ServerApi,
+    request: &Request,
+    before: &Intention,
+) -> Result<(), ApiError> {
     require_intention_write(api, request, &before.destination)?;
     let ops = api.store.read(|state| before.delete(state));
     if !ops.is_empty() {
@@ -280,7 +284,7 @@ async fn put_exact(api: &ServerApi, request: &Request) -> Result<Response, ApiEr
 async fn delete_exact(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let (_, destination, before) = find_exact_intention(api, request)?;
     match before {
-        Some(before) => remove(api, request, &before).await?,
+        Some(before) => authorize_and_delete_intention(api, request, &before).await?,
         None => require_intention_write(api, request, &destination)?,
     }
     Ok(Response::json(request, api.limits.pretty, &true))

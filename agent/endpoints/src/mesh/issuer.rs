@@ -75,7 +75,8 @@ struct RpcIssuer<'a> {
 impl RpcIssuer<'_> {
     async fn send(&self, method: Method, target: &str, token: &str, body: String) -> Result<Response, ApiError> {
         let request = request(method, target, token, body.into())?;
-        // Boxed, so that a waiting leaf query reserves no memory for the forwarding that it does not use.
+        // Box the forwarding futures, so that a blocked leaf certificate query does not reserve memory for them when it
+        // is not forwarding.
         let response = match self.api {
             Api::Client(client) => Box::pin(client.forward_to_server(&request)).await?,
             Api::Server(server) => {
@@ -93,7 +94,8 @@ impl RpcIssuer<'_> {
 impl LeafIssuer for RpcIssuer<'_> {
     async fn roots_index(&self, after: Index, wait: Duration) -> Result<Index, ApiError> {
         let target = Call::get("/v1/connect/ca/roots").blocking(after, wait).target();
-        // Send no token, because the index depends on the token, and all tokens share the cache.
+        // Send no token, because the returned index would vary by token, whereas the leaf certificate cache is shared
+        // by all tokens.
         Ok(index_of(&self.send(Method::GET, &target, "", String::new()).await?).max(1))
     }
 

@@ -43,7 +43,8 @@ pub(super) const ROUTES: &[&[Route]] = &[
 /// Runs a server's background work for the mesh, for as long as it is polled.
 pub async fn run(api: Arc<ServerApi>, bootstrap_entries: Vec<serde_json::Value>) {
     let server = api.server();
-    // A secondary without token replication may have no access to the primary's entries, so it creates its own.
+    // A secondary datacenter without token replication creates the bootstrap entries itself, because it may have no
+    // access to the primary's entries.
     let is_replica = api.replication.config_entry_source_datacenter().is_some()
         && api.access.settings.token_resolution_datacenter().is_none();
     let entries = if is_replica { Vec::new() } else { bootstrap_entries };

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use agent_cluster::peering;
 use agent_cluster::wan::PORT_DISABLED_ERROR;
-use agent_core::peering::{ClusterLocation, Disconnect, PROTOCOL, StoredPeering, Token, check_name, delete_peering_op};
+use agent_core::peering::{
+    ClusterLocation, DisconnectReason, PROTOCOL, StoredPeering, Token, check_name, delete_peering_op,
+};
 use agent_core::state::tables::Collection;
 use agent_core::state::{QueryResult, State};
 use agent_core::wan::target::RemoteTarget;
@@ -74,7 +76,7 @@ fn decode_meta(body: &Value) -> Result<Option<BTreeMap<String, String>>, ApiErro
 
 /// Creates the mesh CA before the peering handshake, which sends the CA's trust domain to the peer.
 async fn create_mesh_ca(api: &ServerApi) {
-    // Peering also works without a mesh.
+    // Ignore a failure, because peering also works without a mesh.
     let _ = api.mesh_ca().get_or_create().await;
 }
 
@@ -129,7 +131,7 @@ fn state_of(api: &ServerApi, peer: &StoredPeering) -> &'static str {
     let links = api.wan.peer_connection_status(&peer.name);
     match &peer.content.known {
         _ if links.open > 0 => "ACTIVE",
-        _ if links.failure == Some(Disconnect::Deleted) => "TERMINATED",
+        _ if links.failure == Some(DisconnectReason::Deleted) => "TERMINATED",
         known if known.authority.is_empty() => "PENDING",
         _ if links.failure.is_none() => "ESTABLISHING",
         _ => "FAILING",

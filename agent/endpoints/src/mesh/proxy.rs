@@ -7,7 +7,7 @@ use std::time::Duration;
 use agent_cluster::load_shedding::rate::RateLimitKind;
 use agent_cluster::rpc::frame::ProxyAddress;
 use agent_core::mesh::chain::Destination;
-use agent_core::peering::PEERING_DISABLED;
+use agent_core::peering::PEERING_DISABLED_MESSAGE;
 use agent_core::wan::target::RemoteTarget;
 use agent_http::message::ApiError;
 use agent_http::message::authorize::{Access, Authorizer, PERMISSION_DENIED_MESSAGE, Resource};
@@ -44,7 +44,7 @@ pub(super) async fn authorize(api: &ServerApi, peer: Option<&str>, to: &ProxyAdd
     barrier(api, Consistency::Stale).await?;
     let caller = match peer {
         None => resolve_authorizer(api, token).await?,
-        Some(_) if api.limits.mesh.peering_disabled => return Err(ApiError::bad_request(PEERING_DISABLED)),
+        Some(_) if api.limits.mesh.peering_disabled => return Err(ApiError::bad_request(PEERING_DISABLED_MESSAGE)),
         Some(peer) => {
             let mut exports = Authorizer::new(String::new());
             exports.restrict_to_permissions(Ok(Some(Arc::new(api.store.read(|state| state.peer_permissions(peer))))));
@@ -63,7 +63,8 @@ pub(super) async fn authorize(api: &ServerApi, peer: Option<&str>, to: &ProxyAdd
 
 /// Opens a tunnel to an instance in another datacenter or a peer.
 ///
-/// Another datacenter checks the token itself. Tokens are never sent to a peer, so `service:read` is checked here.
+/// If the target is another datacenter, that datacenter checks the token. If the target is a peer, this function checks
+/// `service:read`, because tokens are never sent to a peer.
 ///
 /// # Errors
 /// The token is rejected, or the instance is unreachable.

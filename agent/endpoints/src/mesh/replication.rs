@@ -26,7 +26,7 @@ async fn list_config_entry_changes(api: &ServerApi, request: &Request) -> Result
         let entries = api.store.read(|state| Entry::list(state, None));
         entries.iter().all(|entry| may_read(&request.authorizer, entry.kind, &entry.name))
     };
-    // A token with `acl = "write"`, such as the replication token, can grant itself anything.
+    // Accept a token with `acl = "write"`, such as the replication token, because it can grant itself any permission.
     if request.authorizer.allows(Access::Write, Resource::Acl) || reads_all() {
         Ok(response)
     } else {
@@ -50,7 +50,7 @@ pub fn forwarding_datacenter(api: &ServerApi, request: &Request) -> Option<Strin
     is_primarys.then(|| primary.to_owned())
 }
 
-/// Whether a new entry is created in the primary datacenter. Without token replication, this has two conditions: the
+/// Whether a new entry is created in the primary datacenter. Without token replication, two conditions must hold: the
 /// primary knows the request's token, and this datacenter has a replication token to replicate the entry back.
 fn should_create_entry_in_primary(api: &ServerApi, token: &str) -> bool {
     let access = &api.access;

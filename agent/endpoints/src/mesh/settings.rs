@@ -2,7 +2,7 @@
 
 use agent_core::acl::Default as DefaultPolicy;
 use agent_core::mesh::authorization::ConnectionPolicy;
-use agent_core::peering::PEERING_DISABLED;
+use agent_core::peering::PEERING_DISABLED_MESSAGE;
 use agent_http::message::{ApiError, Request};
 
 use crate::AgentApi;
@@ -20,14 +20,14 @@ pub fn reject_if_peering_disabled(api: &AgentApi, request: &Request) -> Result<(
     let involves_peer =
         || request.of_peer.is_some() || named_peer(request).is_some() || request.path.starts_with("/v1/peering");
     if api.limits.mesh.peering_disabled && involves_peer() {
-        Err(ApiError::bad_request(PEERING_DISABLED))
+        Err(ApiError::bad_request(PEERING_DISABLED_MESSAGE))
     } else {
         Ok(())
     }
 }
 
-/// Adds the default-deny parameter to an authorization request that this client agent forwards, if its
-/// `default_intention_policy` is `deny`.
+/// If this client agent's `default_intention_policy` is `deny`, adds the default-deny parameter to an authorization
+/// request that the agent forwards.
 pub fn add_default_deny_parameter(api: &AgentApi, request: &mut Request) {
     if api.limits.mesh.default_intention_policy == Some(DefaultPolicy::Deny)
         && (matches!(request.path.as_str(), "/v1/agent/connect/authorize" | "/v1/connect/intentions/check")

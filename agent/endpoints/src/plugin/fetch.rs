@@ -107,7 +107,7 @@ impl Fetcher {
         &self.trusted
     }
 
-    /// Reads a plugin's record. `None` if it is not published.
+    /// Builds the request for a plugin's record. The result is `None` if the plugin is not published.
     pub fn published_plugin_request(&self, name: &str) -> Request<Option<PublishedPlugin>> {
         plugin_record_request(&self.client, name)
     }
@@ -115,7 +115,7 @@ impl Fetcher {
     /// Waits for the next response to a query from [`Fetcher::published_plugin_request`], and caches it on disk.
     ///
     /// # Errors
-    /// [`FetchError::Unavailable`].
+    /// Returns [`FetchError::Unavailable`] if the query fails.
     pub async fn next_published_plugin(
         &self,
         name: &str,
@@ -146,7 +146,8 @@ impl Fetcher {
     /// Returns a version's complete file, from the disk cache or else from the servers.
     ///
     /// # Errors
-    /// [`FetchError`]. The signature is checked before any lookup.
+    /// Returns a [`FetchError`] if the signature is not trusted or the download fails. The signature is checked before
+    /// any lookup.
     pub async fn fetch(&self, version: &PluginVersion) -> Result<Bytes, FetchError> {
         let digest = version.digest;
         signature::check(&digest, version.signature.as_ref(), &self.trusted)
@@ -163,7 +164,7 @@ impl Fetcher {
     /// verifies the signature.
     ///
     /// # Errors
-    /// The download failed, or its digest differs.
+    /// The download failed, or the downloaded content does not match `digest`.
     pub async fn cached_or_download(
         &self,
         digest: Digest,
@@ -202,7 +203,8 @@ impl Fetcher {
 /// Reads a plugin's record. The result is `None` if the plugin is not published.
 pub fn plugin_record_request(client: &Client, name: &str) -> Request<Option<PublishedPlugin>> {
     client.request(Call::get(format!("/v1/plugin/name/{name}")), |raw| match raw.status {
-        // A 404 without an index means that the endpoint does not exist.
+        // Only a 404 with an index means that the plugin is not published. Without an index, the endpoint itself does
+        // not exist.
         404 if raw.number("x-consul-index").is_some() => Ok(None),
         _ => PublishedPlugin::read(raw.ok()?.body).map(Some).map_err(Error::Decode),
     })
@@ -226,7 +228,7 @@ pub async fn download(client: &Client, file: Digest, range: Range<u64>) -> Resul
             return Err(FetchError::Missing(file));
         }
         let body = response.ok()?.body;
-        // Servers of 0.6 ignore `start` and `length`, and return the whole chunk.
+        // Servers of version 0.6 ignore `start` and `length`, and return the whole chunk.
         let skipped = if body.len() as u64 == length { 0 } else { start as usize };
         let part = body.get(skipped..skipped + length as usize);
         bytes.extend_from_slice(part.ok_or_else(|| unavailable_error("the server sent an incomplete plugin file"))?);

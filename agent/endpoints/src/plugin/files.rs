@@ -45,7 +45,7 @@ impl PluginDiskCache {
                 return Some(bytes.into());
             }
             tracing::warn!(file = %path.display(), "a cached plugin file is damaged: fetching it again");
-            // If removal fails, the next write replaces the file.
+            // Ignore a failure to remove the file, because the next write replaces the file.
             let _ = fs::remove_file(&path);
             None
         };
@@ -66,12 +66,13 @@ impl PluginDiskCache {
         .await
     }
 
-    /// Reads a cached file without changing the cache. Returns `None` if the file is missing or damaged. Blocks.
+    /// Reads a cached file without changing the cache. Returns `None` if the file is missing or damaged. Performs
+    /// blocking I/O.
     pub fn peek_cached_file(&self, digest: &Digest) -> Option<Bytes> {
         read(&self.path(digest), FILE_BYTES_MAX).ok().filter(|bytes| Digest::of(bytes) == *digest).map(Bytes::from)
     }
 
-    /// Reads the cached record of a plugin without changing the cache. Blocks.
+    /// Reads the cached record of a plugin without changing the cache. Performs blocking I/O.
     pub fn peek_cached_record(&self, name: &str) -> Option<Vec<u8>> {
         mirrored::inspect(&self.record_path(name)).ok().map(|(_, content)| content)
     }
@@ -140,7 +141,7 @@ fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
     replace().map_err(|error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))
 }
 
-/// Records the last use of a cached file in its modification time.
+/// Sets a cached file's modification time to record when the file was last used.
 fn touch(path: &Path, now_ms: UnixMs) -> io::Result<()> {
     File::open(path)?.set_modified(SystemTime::UNIX_EPOCH + Duration::from_millis(now_ms))
 }
@@ -211,7 +212,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_record_is_cached_until_it_is_removed() {
+    async fn a_plugin_record_stays_cached_until_it_is_removed() {
         let folder = tempfile::tempdir().unwrap();
         let files = PluginDiskCache::new(folder.path());
         files.store_record("p", Bytes::from_static(b"{}")).await.unwrap();

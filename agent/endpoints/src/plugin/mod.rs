@@ -92,7 +92,8 @@ async fn remove(api: &ServerApi, request: &Request) -> Result<Response, ApiError
     Ok(Response::json(request, api.limits.pretty, &true))
 }
 
-/// Stores a chunk. Returns 409 if it is not the next chunk; `?have` reports the expected offset.
+/// Stores a chunk. Returns 409 if it is not the next chunk. A client can get the expected offset by sending a GET
+/// request with `?have`.
 async fn upload(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let digest = requested_digest(request)?;
     request.require(Access::Write, Resource::KeyPrefix(plugin::KEY_PREFIX))?;
@@ -157,7 +158,7 @@ fn chunk_at_offset(state: &State, digest: &Digest, offset: u64) -> Option<(u64, 
     Some((file.size, Bytes::from_owner(chunk.clone())))
 }
 
-/// Proposes a command. A rejection is 409 for an incomplete upload, and 400 otherwise.
+/// Proposes a command. If the command is rejected, returns 409 for an incomplete upload and 400 for any other reason.
 async fn write(api: &ServerApi, command: Command) -> Result<Reply, ApiError> {
     let applied = propose(&api.consensus, &api.levels, &api.metrics, command).await;
     match applied.map_err(ApiError::internal)?.reply {

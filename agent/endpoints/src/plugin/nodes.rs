@@ -35,7 +35,8 @@ pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response,
     let (name, key) = super::plugin_name_and_key(request)?;
     request.require(Access::Read, Resource::Key(&key))?;
     if !api.consensus.leadership().is_self {
-        // The request arrived during an election.
+        // This server is not the leader, so the request arrived during an election. Wait for a leader and forward the
+        // request.
         barrier(api, Consistency::Default).await?;
         if let Some(response) = api.forward_to_leader(request).await {
             return response;
@@ -60,8 +61,8 @@ pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response,
     Ok(Response::json(request, api.limits.pretty, &NodesView { nodes, counts }))
 }
 
-/// Hides a status's reason and error, which may name checks and files. `/v1/agent/plugins` shows these texts only with
-/// `agent:read`.
+/// Hides the `reason` and `error` fields of a status, because they may name checks and files. `/v1/agent/plugins`
+/// likewise shows these fields only to a token with `agent:read`.
 fn redact_status(mut status: PluginStatus) -> PluginStatus {
     for text in [&mut status.reason, &mut status.error].into_iter().filter(|text| !text.is_empty()) {
         "the reason is hidden because the token lacks agent:read on this node".clone_into(text);
@@ -109,8 +110,8 @@ pub(super) async fn watch(api: &ServerApi, request: &Request) -> Result<Response
     if options.index != 0 && options.index == index() {
         api.plugin_reports.lock().query_started(node);
         let _query = BlockingQueryGuard { api, node };
-        // A timeout is the normal outcome.
-        let _ = tokio::time::timeout(options.wait, api.consensus.leadership_changed(&leadership)).await;
+        // Ignore the result, because a timeout is the normal outcome.
+        let _ = tokio::time::timeout(options.wait, api.consensus.wait_for_leadership_change(&leadership)).await;
     }
     Ok(index_response(index()))
 }

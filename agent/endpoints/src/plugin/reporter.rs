@@ -19,11 +19,11 @@ const BLOCKING_QUERY_WAIT: Duration = Duration::from_secs(600);
 /// The time limit for the leader to store a report.
 const SEND_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The upper limit of the delay before a report. It doubles with each failure.
+/// The upper limit of the random delay before a report. The limit doubles with each failure.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
-/// Sends `report()` now, after the report changes, and to each new leader. `changed` signals that the report may have
-/// changed. Runs until the future is dropped.
+/// Sends `report()` at the start, whenever the report changes, and to each new leader. `changed` signals that the
+/// report may have changed. Runs until the future is dropped.
 pub async fn run(api: Arc<Api>, report: impl Fn() -> Report, changed: Arc<Notify>) {
     let mut failures = 0;
     loop {
@@ -36,7 +36,7 @@ pub async fn run(api: Arc<Api>, report: impl Fn() -> Report, changed: Arc<Notify
         let result = tokio::select! {
             biased;
             () = outdated => Ok(()),
-            result = deliver(&api, &token, &current, &mut failures) => result,
+            result = send_report_and_wait_until_lost(&api, &token, &current, &mut failures) => result,
         };
         if let Err(error) = result {
             if error.status() == Some(403) && api.access.has_newer_agent_token(&token).await {
@@ -62,7 +62,12 @@ fn random_report_delay(env: &Env, failures: u32) -> Duration {
 }
 
 /// Sends the report, and returns when the leader no longer has the report.
-async fn deliver(api: &Arc<Api>, token: &str, report: &Report, failures: &mut u32) -> Result<(), Error> {
+async fn send_report_and_wait_until_lost(
+    api: &Arc<Api>,
+    token: &str,
+    report: &Report,
+    failures: &mut u32,
+) -> Result<(), Error> {
     let own = OwnApi::new(Arc::clone(api));
     let path = format!("/v1/internal/plugin-report/{}", agent_compat::go::escape_path(&api.identity.node_name));
     let body = serde_json::to_vec(report).map_err(|error| Error::Config(error.to_string()))?;

@@ -44,7 +44,7 @@ async fn upload(api: &Api, bytes: &[u8]) -> Digest {
     digest
 }
 
-async fn push(api: &Api, name: &str, bytes: &[u8]) -> Digest {
+async fn upload_and_publish(api: &Api, name: &str, bytes: &[u8]) -> Digest {
     let digest = upload(api, bytes).await;
     let body = json!({"Digest": digest.to_string(), "Version": "1.0.0", "Summary": "Asks"}).to_string();
     assert_eq!(status_and_body(api, &format!("PUT /v1/plugin/name/{name}"), body).await, (200, "true".to_owned()));
@@ -64,8 +64,8 @@ async fn api_trusting_keys(keys: &[&SigningKey]) -> Arc<Api> {
 async fn a_pushed_plugin_can_be_read_and_rolled_back_and_removed() {
     let api = synced_api().await;
     let big = [&b"one"[..], &vec![7; CHUNK_BYTES as usize]].concat();
-    let one = push(&api, "redis", &big).await;
-    let two = push(&api, "redis", b"two").await;
+    let one = upload_and_publish(&api, "redis", &big).await;
+    let two = upload_and_publish(&api, "redis", b"two").await;
 
     let shown = json_of(&api, "/v1/plugin/name/redis").await;
     assert_eq!(
@@ -154,10 +154,10 @@ async fn publishing_requires_a_trusted_signature() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_blocking_query_wakes_only_for_its_plugin_and_key() {
+async fn a_blocking_query_for_a_plugin_wakes_when_its_kv_key_changes_and_ignores_other_plugins() {
     let api = synced_api().await;
-    let one = push(&api, "redis", b"one").await;
-    push(&api, "redis", b"two").await;
+    let one = upload_and_publish(&api, "redis", b"one").await;
+    upload_and_publish(&api, "redis", b"two").await;
     let fetcher = Fetcher::new(Arc::clone(&api), None, Vec::new());
     let mut query = fetcher.published_plugin_request("redis").watch();
     let index = query.next().await.unwrap().index;
@@ -165,7 +165,7 @@ async fn a_blocking_query_wakes_only_for_its_plugin_and_key() {
 
     let (news, ()) = tokio::join!(query.next_response(), async {
         tokio::time::sleep(Duration::from_secs(1)).await;
-        push(&api, "other", b"three").await;
+        upload_and_publish(&api, "other", b"three").await;
         tokio::time::sleep(Duration::from_secs(1)).await;
         send(&api, "PUT /v1/kv/lictor/plugins/redis", one.to_string()).await;
     });
@@ -181,7 +181,7 @@ async fn a_plugin_file_is_downloaded_once_and_verified_on_every_read() {
     let folder = tempfile::tempdir().unwrap();
     let api = synced_api().await;
     let bytes = vec![9; CHUNK_BYTES as usize * 2 + 1];
-    let digest = push(&api, "redis", &bytes).await;
+    let digest = upload_and_publish(&api, "redis", &bytes).await;
     let fetcher = Fetcher::new(Arc::clone(&api), Some(folder.path()), Vec::new());
     let mut query = fetcher.published_plugin_request("redis").watch();
     let published = fetcher.next_published_plugin("redis", &mut query).await.unwrap();
@@ -218,7 +218,7 @@ impl agent_api::Transport for OldServer {
 async fn byte_range_downloads_work_with_both_current_and_older_servers() {
     let api = synced_api().await;
     let bytes: Vec<u8> = (0..2 * CHUNK_BYTES + 10).map(|position| (position % 251) as u8).collect();
-    let (digest, size) = (push(&api, "redis", &bytes).await, bytes.len() as u64);
+    let (digest, size) = (upload_and_publish(&api, "redis", &bytes).await, bytes.len() as u64);
     for client in [OwnApi::new(Arc::clone(&api)).agent_client(), agent_api::Client::new(OldServer(Arc::clone(&api)))] {
         for range in [0..4, 0..size, 7..CHUNK_BYTES, CHUNK_BYTES - 1..2 * CHUNK_BYTES + 1, size - 10..size] {
             let expected = &bytes[range.start as usize..range.end as usize];

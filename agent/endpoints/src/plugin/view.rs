@@ -16,8 +16,8 @@ use serde::{Deserialize, Serialize};
 pub struct PluginView {
     /// The plugin's name.
     pub name: String,
-    /// The digest of the version to run, as `sha256:<hex>`. If the key `lictor/plugins/<name>` matches no stored
-    /// version, this is the key's value, and the version, summary, size and signature are empty.
+    /// The digest of the version to run, as `sha256:<hex>`. If the KV key `lictor/plugins/<name>` matches no stored
+    /// version, this field holds that key's value, and `version`, `summary`, `size` and `signature` are empty.
     pub digest: String,
     /// The version string that the plugin declares.
     pub version: String,

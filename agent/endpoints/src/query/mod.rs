@@ -242,7 +242,8 @@ async fn execute(api: &ServerApi, request: &Request, asked: &str) -> Result<Resp
 /// Executes a query in this datacenter, and returns the instances as JSON.
 async fn execute_locally(api: &ServerApi, request: &Request, query: &Query) -> Result<Vec<u8>, ApiError> {
     let mut instances = api.store.read(|state| query.instances(state));
-    // The query's own token must not give a request from a site connection more permissions than it already has.
+    // Ignore the query's own token if the request came over a site connection, because that token must not give the
+    // request additional permissions.
     let own = match query.token.is_empty() || agent_cluster::acl::is_delegated(request.authorizer.token()) {
         true => None,
         false => {

@@ -31,7 +31,7 @@ const DISCARD_CHUNK_BYTES: usize = 16 << 10;
 pub async fn close(mut stream: Box<dyn Stream>) {
     let end = Instant::now() + LINGER_TOTAL_TIMEOUT;
     let mut left = DISCARDED_BYTES_MAX;
-    // An error means that the client has already disconnected.
+    // Ignore an error, because it means that the client has already disconnected.
     let _ = timeout_at(end, stream.shutdown()).await;
     while left > 0 {
         let patience = end.min(Instant::now() + LINGER_IDLE_TIMEOUT);
@@ -56,7 +56,8 @@ mod tests {
 
     use super::*;
 
-    /// Starts a lingering close. Returns the client's end, and a future for the time that the close took.
+    /// Starts a lingering close. Returns the client's end of the connection, and a future that resolves to the duration
+    /// of the close.
     fn start_lingering_close() -> (DuplexStream, impl Future<Output = Duration>) {
         let (client, server) = duplex(DISCARD_CHUNK_BYTES);
         let closed = tokio::spawn(async {

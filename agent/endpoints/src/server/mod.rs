@@ -37,13 +37,14 @@ use self::outgoing::{Compressor, ContentCoding};
 use super::audit::AuditedRequest;
 use super::routes::{BodyLimit, DEFAULT_BODY_BYTES_MAX, Route, SNAPSHOT_BYTES_MAX, route_of};
 use super::snapshot::BUFFERED_BYTES_MAX;
-use super::ui::scope::require_allowed_body;
+use super::ui::scope::reject_non_site_invitation;
 use super::{Api, respond, stream};
 
 /// How long connections may drain at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The maximum number of rejected connections that linger at once so that their clients can read the error.
+/// The maximum number of rejected connections in a lingering close at once. Lingering lets their clients read the
+/// error.
 const LINGERING_REJECTIONS_MAX: usize = 256;
 
 /// Consul's message for a client address with too many connections.
@@ -105,8 +106,8 @@ async fn serve_connection(
     let upgraded = upgrades.lock().take().and_then(|mut rx| rx.try_recv().ok());
     match upgraded {
         Some(handler) => handler(stream).await,
-        // The last response must reach the client, regardless of why the connection ended. Boxed to keep the
-        // connection's future small.
+        // Use a lingering close, because the last response must reach the client regardless of why the connection
+        // ended. Boxed to keep the connection's future small.
         None => Box::pin(linger::close(stream)).await,
     }
     drop(place);
@@ -118,7 +119,7 @@ async fn reject_connection(mut stream: Box<dyn Stream>, room: Option<OwnedSemaph
         "HTTP/1.1 429 Too Many Requests\r\nContent-Type: text/plain\r\nConnection: close\r\nContent-Length: {}\r\n\r\n",
         TOO_MANY_CONNECTIONS_MESSAGE.len()
     );
-    // The client may have disconnected already.
+    // Ignore a write error, because the client may have disconnected already.
     let _ =
         timeout(Duration::from_secs(1), stream.write_all(format!("{head}{TOO_MANY_CONNECTIONS_MESSAGE}").as_bytes()))
             .await;
@@ -138,7 +139,7 @@ async fn answer_request(
         Ok(mut request) => match api.shedding.admit(&request) {
             Ok(()) => match read_body(api, &mut request, body)
                 .await
-                .and_then(|room| require_allowed_body(&request).map(|()| room))
+                .and_then(|room| reject_non_site_invitation(&request).map(|()| room))
             {
                 Ok(_room) => match request.follows.take() {
                     Some(last) => Box::pin(stream::serve_stream(Arc::clone(api), &request, &last)).await,
@@ -168,7 +169,7 @@ pub(super) async fn respond_with_load_shedding(api: &Api, request: &mut Request)
     }
 }
 
-/// Reads the request body. Returns the permits that reserve its memory, where limits apply.
+/// Reads the request body. Returns the permits that reserve memory for the body, if memory limits apply to it.
 async fn read_body<'a>(
     api: &'a Api,
     request: &mut Request,

@@ -7,8 +7,8 @@ use agent_http::message::{ApiError, Request};
 use hyper::StatusCode;
 use hyper::header::{HeaderMap, HeaderValue};
 
-/// Restricts a request whose header marks it as sent by an HTTP check: withholds the default token, or rejects the
-/// request.
+/// If a request's header shows that an HTTP check sent it, prevents the request from using the default token, or
+/// rejects the request.
 ///
 /// # Errors
 /// 403 if the check may not request this path.

@@ -15,8 +15,8 @@ const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 /// The browser's report of how the page's origin relates to the request's target.
 const FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 
-/// Rejects a write request from a cross-origin page. Origins that `http_config.response_headers` allows to read
-/// responses may also write.
+/// Rejects a write request from a cross-origin page. As an exception, an origin may write if
+/// `http_config.response_headers` allows it to read responses.
 ///
 /// # Errors
 /// 403 for a rejected request.

@@ -33,7 +33,7 @@ const CONCURRENT_COMPRESSIONS_MAX: usize = 2;
 /// The maximum number of bodies whose compressed form is cached for sharing.
 const SHARED_BODIES_MAX: usize = 64;
 
-/// The maximum total size of the bodies cached for sharing, excluding the newest, in bytes.
+/// The maximum total size in bytes of the bodies that are cached for sharing. The newest body does not count.
 const SHARED_BYTES_MAX: usize = 4 << 20;
 
 /// The content coding that a request allows.
@@ -66,7 +66,8 @@ impl ContentCoding {
     }
 }
 
-/// The weight of an `Accept-Encoding` entry, if it is for this coding (RFC 9110, section 12.5.3).
+/// Returns the weight of an `Accept-Encoding` entry, or `None` if the entry does not name `coding` (RFC 9110, section
+/// 12.5.3).
 fn weight_of(coding: &str, entry: &str) -> Option<f32> {
     let (name, parameter) = entry.split_once(';').unwrap_or((entry, "q=1"));
     let weight = || parameter.trim().strip_prefix(['q', 'Q'])?.strip_prefix('=')?.parse().ok();

@@ -20,8 +20,8 @@ use crate::{Api, respond_to_agent};
 /// connection's buffers.
 pub(super) const UNAUTHENTICATED_BODY_BYTES_MAX: u64 = 16 << 10;
 
-/// Admits a body of up to `bytes`. Unless the token is known to have a write permission, the bytes are reserved from a
-/// small memory budget, and the permit is returned.
+/// Admits a body of up to `bytes` bytes. If the token is not known to have a write permission, this function reserves
+/// that many bytes from a small memory budget and returns the permit for them.
 pub(super) async fn admit<'a>(
     api: &'a Api,
     request: &mut Request,
@@ -30,7 +30,9 @@ pub(super) async fn admit<'a>(
 ) -> Result<Option<SemaphorePermit<'a>>, ApiError> {
     request.authorizer.set_token_if_missing(|| api.access.token(TokenUse::Default));
     let is_verified = match route {
-        Some(route) if route.body == BodyLimit::Snapshot => may_restore(api, request).await.map(|()| true)?,
+        Some(route) if route.body == BodyLimit::Snapshot => {
+            authorize_snapshot_restore(api, request).await.map(|()| true)?
+        }
         _ if !api.access.settings.enabled => true,
         Some(route) if remote_datacenter(api, request).is_none() => may_write(api, request, route).await?,
         Some(_) | None => false,
@@ -51,7 +53,7 @@ async fn may_write(api: &Api, request: &mut Request, route: &Route) -> Result<bo
 }
 
 /// Checks `acl:write` with the servers that would restore the snapshot, which may be in another datacenter.
-async fn may_restore(api: &Api, request: &Request) -> Result<(), ApiError> {
+async fn authorize_snapshot_restore(api: &Api, request: &Request) -> Result<(), ApiError> {
     let query = encode_query(&[("dc".to_owned(), request.parameter("dc").unwrap_or_default().to_owned())]);
     let uri = format!("/v1/internal/acl/authorize?{query}").parse().map_err(|_| ApiError::bad_request("Invalid dc"))?;
     let body = Bytes::from_static(br#"[{"Resource": "acl", "Access": "write"}]"#);
@@ -66,7 +68,7 @@ async fn may_restore(api: &Api, request: &Request) -> Result<(), ApiError> {
     match response.status {
         StatusCode::OK if is_allowed() => Ok(()),
         StatusCode::OK => Err(ApiError::denied()),
-        // ACLs are disabled.
+        // A 401 means that ACLs are disabled.
         StatusCode::UNAUTHORIZED => Ok(()),
         status => Err(ApiError::new(status, String::from_utf8_lossy(response.body_bytes()).into_owned())),
     }

@@ -5,7 +5,8 @@
 //! restore.rs   caller ──▶ its agent spools and verifies ──parts──▶ any server (stage.rs) ──chunks──▶ Raft log
 //! ```
 //!
-//! Each part is an ordinary request, so it is authorized and routed like any other, also to another datacenter.
+//! A restore sends the state in parts. Each part is an ordinary request, so it is authorized and routed like any other
+//! request, even if it is for another datacenter.
 
 pub mod file;
 mod restore;

@@ -25,13 +25,13 @@ use super::{PATH, run_blocking};
 use crate::routes::SNAPSHOT_BYTES_MAX;
 use crate::{AgentApi, Api, ServerApi, respond_to_agent};
 
-/// The size limit for reading and forwarding an archive like any other request body, in bytes.
+/// The maximum size in bytes of an archive that is read and forwarded like any other request body.
 pub const BUFFERED_BYTES_MAX: u64 = 1 << 20;
 
 /// How long the caller may pause during an upload.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Restores an archive that is in memory, because it is small or because a 0.6 agent forwarded it.
+/// Restores an archive from memory. An archive is in memory if it is small, or if an agent of version 0.6 forwarded it.
 pub(super) async fn restore(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let body = request.body.clone();
     let opened = run_blocking(move || Ok((archive::verify(&body[..])?, StateReader::open(Cursor::new(body))?)));
@@ -100,7 +100,7 @@ async fn spool_upload(api: &AgentApi, mut body: Incoming) -> Result<Spool, ApiEr
     Ok(spool)
 }
 
-/// Sends the archive in one request, for 0.6 servers.
+/// Sends the whole archive in one request, because servers of version 0.6 do not accept a restore in parts.
 async fn send_archive_in_one_request(
     api: &Api,
     request: &Request,

@@ -1,7 +1,8 @@
 //! Saves a snapshot.
 //!
-//! A stream between agents cannot report an interruption. The caller's agent therefore spools and verifies the archive,
-//! and then sends it with its length. A caller thus cannot mistake a partial archive for a backup.
+//! A stream between agents cannot report an interruption. The agent that the caller contacted therefore spools and
+//! verifies the archive, and then sends it to the caller with its length. A caller thus cannot mistake a partial
+//! archive for a backup.
 
 use std::io::{self, Write};
 use std::time::Duration;
@@ -38,7 +39,8 @@ pub(super) async fn save(api: &ServerApi, request: &Request) -> Result<Response,
     let pack = move |out: &mut dyn Write| archive::pack(&state, term, now_ms, out);
     let mut response = found.with_headers(Response::empty(StatusCode::OK));
     response.set_header("content-type", "application/x-gzip");
-    // Spool only for a direct caller: a forwarding agent would time out while this server spools.
+    // Spool the archive only if the request was not forwarded, because a forwarding agent would time out while this
+    // server spools.
     if request.agent.is_none() {
         let (mut spool, write) = (Spool::new(api), pack.clone());
         match run_blocking(move || write(&mut spool).map(|()| spool).map_err(|error| error.to_string())).await {
@@ -55,7 +57,7 @@ pub(super) async fn save(api: &ServerApi, request: &Request) -> Result<Response,
     Ok(Response { body: body_from_writer(pack), ..response })
 }
 
-/// Verifies an archive that another agent streams, before any of it reaches the caller.
+/// Receives and verifies an archive from another agent, before sending any of the archive to the caller.
 pub async fn verify_relayed_archive(
     api: &AgentApi,
     request: &Request,
@@ -119,7 +121,8 @@ fn measure_output_bytes(write: impl FnOnce(&mut dyn Write) -> io::Result<()>) ->
 
 /// Returns a body whose content `write` produces only as fast as the receiver reads it.
 ///
-/// The writer has its own thread. The blocking pool can have as few as 2 threads, which slow receivers must not hold.
+/// The writer runs on its own thread, because the blocking pool can have as few as 2 threads, and slow receivers must
+/// not occupy them.
 fn body_from_writer(write: impl FnOnce(&mut dyn Write) -> io::Result<()> + Send + 'static) -> Content {
     let (tx, rx) = mpsc::channel(16);
     let mut pipe = ChannelWriter { tx, runtime: Handle::current() };
@@ -147,8 +150,8 @@ struct ChannelWriter {
 impl Write for ChannelWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let bytes = &bytes[..bytes.len().min(RESPONSE_FRAME_BYTES)];
-        // A spawned task owns the send timeout, because polling a timer from this thread would panic while the runtime
-        // shuts down.
+        // If the channel is full, wait in a spawned task. The wait has a timeout, and polling a timer from this thread
+        // would panic while the runtime shuts down.
         let batch = match self.tx.try_send(Bytes::copy_from_slice(bytes)) {
             Ok(()) => return Ok(bytes.len()),
             Err(error) => error.into_inner(),

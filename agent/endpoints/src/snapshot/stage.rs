@@ -28,7 +28,7 @@ use crate::routes::DEFAULT_BODY_BYTES_MAX;
 pub(super) const PART_BYTES: u64 = 3 * RESTORE_CHUNK_BYTES;
 
 /// A state always passes the memory check if its size is at most `limits.memory` divided by this number.
-const ACCEPTED_STATE_MEMORY_DIVISOR: u64 = 4;
+const MEMORY_TO_ACCEPTED_STATE_RATIO: u64 = 4;
 
 /// How long the leader may take to raise the feature level.
 const FEATURE_LEVEL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -47,7 +47,7 @@ pub(super) struct RestorePartPosition {
 }
 
 impl RestorePartPosition {
-    /// The request target for this part. `query` is the caller's, which may name a datacenter.
+    /// Returns the request target for this part. `query` is the caller's query string, which may name a datacenter.
     pub fn to_request_target(self, query: &str) -> String {
         let RestorePartPosition { id, size, records, offset } = self;
         format!("/v1/snapshot/part?id={id}&size={size}&records={records}&offset={offset}&{query}")
@@ -89,13 +89,14 @@ pub(super) async fn receive(api: &ServerApi, request: &Request) -> Result<Respon
 pub(super) async fn cancel(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let empty = RestoreChunk { id: RestorePartPosition::of(request)?.id.into(), size: 0, offset: 1, bytes: [].into() };
     let command = if api.levels.has_reached(RECOVERY) { Command::Recover } else { Command::Restore };
-    // The state machine rejects an empty chunk, and discards the restore that the chunk belongs to.
+    // Send an empty chunk. The state machine rejects it, and discards the restore that the chunk belongs to.
     let _ = api.write(command(empty)).await;
     Ok(Response::empty(StatusCode::OK))
 }
 
-/// Proposes a part to Raft. The last part replaces the state. At a hub, the response to that part tells the operator
-/// what happens to the sites, because the operator's token may not exist in the restored state.
+/// Proposes a part to Raft. The last part replaces the state. At a hub, the response to the last part explains how the
+/// restore affects the sites. The operator may be unable to query this later, because the restored state may lack the
+/// operator's token.
 pub(super) async fn propose(
     api: &ServerApi,
     request: &Request,
@@ -125,7 +126,8 @@ pub(super) async fn propose(
             );
         }
         record_restore(api, request).await;
-        // The restore has succeeded even if this server cannot read its result yet.
+        // Ignore a failed barrier, because the restore has succeeded even if this server cannot read the restored state
+        // yet.
         if api.server().barrier().await.is_ok()
             && let Some(notice) = api.store.read(restore_notice)
         {
@@ -145,7 +147,8 @@ async fn raise_feature_level(api: &ServerApi) -> Result<Option<OutdatedAgents>, 
         api.levels.try_reach_level(ROLLOUTS).await.err()?;
         api.levels.try_reach_level(FLEET).await.err()?;
         let older = api.levels.try_reach_level(RECOVERY).await.err()?;
-        // If reaching `MESH` fails too, the state machine rejects a snapshot that needs that level.
+        // Ignore the result. If the cluster cannot reach `MESH` either, the state machine rejects a snapshot that needs
+        // that level.
         let _ = api.levels.try_reach_level(MESH).await;
         Some(older)
     };
@@ -161,11 +164,12 @@ async fn check_capacity(
     let data_dir = api.access.settings.data_dir.clone().filter(|_| size > PART_BYTES);
     run_blocking(move || {
         if let Some(data_dir) = data_dir {
-            // The state is written to the log, where it takes twice its size, and then to a Raft snapshot.
+            // Require 3 times the size of the state. The state takes twice its size in the Raft log, and is then also
+            // written to a Raft snapshot.
             check_space(&data_dir, size.saturating_mul(3))
                 .map_err(|error| format!("cannot restore the snapshot: {error}"))?;
         }
-        if limit == 0 || size <= limit / ACCEPTED_STATE_MEMORY_DIVISOR {
+        if limit == 0 || size <= limit / MEMORY_TO_ACCEPTED_STATE_RATIO {
             return Ok(());
         }
         match snapshot::memory_estimate(size, records).saturating_add(snapshot::memory_estimate_of(&state)) {

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 pub struct BackupStatus {
     /// When `age` was measured.
     pub measured_at: Instant,
-    /// The time since a good backup last matched the state.
+    /// The time since the server's state was last known to match a good backup.
     pub age: Duration,
     /// The Raft index of the last good backup; zero if there is none.
     pub index: u64,

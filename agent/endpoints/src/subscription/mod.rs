@@ -1,4 +1,5 @@
-//! Answers reads of remote data without forwarding each one: on a client agent, and on a server for `?dc=`.
+//! Answers reads of remote data without forwarding every request. Client agents use this module, and servers use it for
+//! `?dc=` requests.
 //!
 //! | Request | Answered by |
 //! |---|---|
@@ -7,8 +8,8 @@
 //! | a `?cached` query that cannot block | a cache that follows `Cache-Control` ([`simple`]) |
 //! | another blocking query | one forwarded request for all identical queries ([`shared`]) |
 //!
-//! All other requests, and those that a view cannot answer at the moment, are forwarded. [`publish`] is the server's side
-//! of a subscription.
+//! A request that this module does not handle is forwarded. So is a request that a view cannot answer at the moment.
+//! [`publish`] is the server's side of a subscription.
 
 mod publish;
 mod render;
@@ -66,7 +67,8 @@ pub struct Subscriptions {
 }
 
 impl Subscriptions {
-    /// Creates the state. The caches of encoded responses are sized in proportion to the views.
+    /// Creates the subscription state. The size limits of the response caches are fractions of the size limit of
+    /// `views`.
     pub fn new(env: &Env, views: Arc<Views>) -> Subscriptions {
         Subscriptions {
             publications: publish::Publications::new(env),
@@ -124,7 +126,7 @@ pub(crate) fn applies_to(request: &Request) -> bool {
         && !request.path.starts_with("/v1/internal/")
 }
 
-/// Answers a read of data that is reached `via` the servers or another datacenter.
+/// Answers a read of remote data. `via` selects where the data comes from: the servers or another datacenter.
 ///
 /// # Errors
 /// The forwarded request failed.
@@ -186,7 +188,8 @@ fn source_of(via: ForwardTarget<'_>, request: &Request, options: &ReadOptions) -
     // A client agent forwards queries for remote data to its server. Each change then crosses the WAN once per server,
     // not once per client.
     let is_relayed = named_peer(request).is_some() || is_client && remote_datacenter(via.api(), request).is_some();
-    // The `?near` sort order depends on coordinates, and on the agent that received the request.
+    // A view of instances cannot answer a `?near` query, because the sort order depends on coordinates and on the agent
+    // that received the request.
     let is_sorted = request.has_parameter("near");
     let subject = |route: &str, connect| Subject::new(request.path.strip_prefix(route)?, connect);
     if let Some(subject) = subject("/v1/health/service/", false).or_else(|| subject("/v1/health/connect/", true))
@@ -227,7 +230,8 @@ async fn answer_from_view(
     Some(response)
 }
 
-/// Encodes the contents of a view, unless the token's permissions on this agent have changed meanwhile.
+/// Encodes the contents of a view as a response. Returns `None` if the token's permissions on this agent have changed
+/// since `key` was computed.
 async fn respond(
     via: ForwardTarget<'_>,
     key: &ViewKey,
@@ -243,8 +247,8 @@ async fn respond(
     Some(response)
 }
 
-/// Chooses between `result` and a view, for a read that accepts stale data. The view wins if `result` is an error, or
-/// has older data from a cache or a lagging server.
+/// Chooses between `result` and a view, for a read that accepts stale data. Prefers the view if `result` is an error,
+/// or if `result` has older data from a cache or a lagging server.
 async fn prefer_newer_view(
     via: ForwardTarget<'_>,
     key: &ViewKey,

@@ -25,18 +25,20 @@ pub(crate) const ROUTES: &[Route] =
 /// How often old versions are evicted while there are subscribers.
 const VERSION_EVICTION_INTERVAL: Duration = Duration::from_secs(60);
 
-/// How long an update is held back if it only advances the index. This bounds its cost while other services keep changing.
-const INDEX_UPDATE_DELAY: Duration = Duration::from_secs(2);
+/// The delay before an update is sent if the update changes only the index. The delay limits the cost of such updates
+/// while other services keep changing.
+const INDEX_ONLY_UPDATE_DELAY: Duration = Duration::from_secs(2);
 
 /// The maximum number of instances in a delta that is encoded on the runtime thread.
 const INLINE_DELTA_INSTANCES_MAX: usize = 32;
 
-/// The state of a server's side of all subscriptions.
+/// The server-side state of all subscriptions.
 pub(super) struct Publications {
     env: Env,
     publisher: Mutex<Publisher>,
     polled: Notify,
-    /// Limits large updates to one at a time, so that subscribers that all reconnect at once occupy only one thread.
+    /// Allows only one large update at a time, so that the updates occupy only one thread even if all subscribers
+    /// reconnect at once.
     large_updates: Semaphore,
 }
 
@@ -93,20 +95,21 @@ async fn poll(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     let publications = &api.subscriptions.publications;
     api.metrics.count_read();
     if api.access.is_resolved_by_primary(&api.store, secret) {
-        // Limit the wait, because nothing signals a change of a token in the primary datacenter.
+        // Limit the wait, because this server is not notified when a token changes in the primary datacenter.
         options.wait = options.wait.min(api.access.settings.token_ttl);
     }
     if options.index > 0 && publications.publisher().is_continued_subscription(&poll, token.map(|token| &**token)) {
         wait_for_change(api, &poll.subject, &options, !request.is_remote_origin).await;
     }
     // If the subscriber is ahead of this server, first catch up with a consistent read. Otherwise the subscriber would
-    // restart from a smaller index, which is correct only after the servers have lost data.
+    // restart from a smaller index, and that should happen only if the servers have lost data.
     let is_ahead =
         || poll.cursor.as_ref().is_some_and(|cursor| cursor.state_index > api.store.read(|state| state.index));
     Box::pin(barrier(api, if is_ahead() { Consistency::Consistent } else { Consistency::Default })).await?;
     let plan = {
         let mut publisher = publications.publisher();
-        // The permissions must be no older than the state, which may have caught up since the token was resolved.
+        // Resolve the token again after taking the snapshot. The permissions must be no older than the state, and the
+        // state may have advanced since the token was first resolved.
         let state = api.store.snapshot();
         publisher.plan_update(api.env.now(), state, poll, api.access.resolve_cached(&api.store, secret)?)
     };
@@ -127,9 +130,9 @@ fn latest_version(api: &ServerApi, subject: &Subject) -> Arc<Version> {
     publisher.latest_subject_version(api.env.now(), &api.store.snapshot(), subject)
 }
 
-/// Waits until the subject changes, the wait time is over, or this server has lost its leader. With `follows_index`, also
-/// returns when other services have advanced the subject's index. A subscriber in another datacenter does not follow the
-/// index, because its link may be metered.
+/// Waits until the subject changes, the wait time is over, or this server has lost its leader. With `follows_index`,
+/// also returns when changes to other services have advanced the subject's index. `follows_index` is false for a
+/// subscriber in another datacenter, because the WAN connection may be metered.
 async fn wait_for_change(api: &ServerApi, subject: &Subject, options: &ReadOptions, follows_index: bool) {
     let (deadline, _waiting) = (Instant::now() + options.wait, api.metrics.track_blocking_query());
     let position = || {
@@ -149,7 +152,7 @@ async fn wait_for_change(api: &ServerApi, subject: &Subject, options: &ReadOptio
         let others_changed = async {
             let Some(others) = others else { return std::future::pending().await };
             others.await;
-            sleep(INDEX_UPDATE_DELAY).await;
+            sleep(INDEX_ONLY_UPDATE_DELAY).await;
         };
         tokio::select! {
             biased;

@@ -1,4 +1,5 @@
-//! Turns the contents of a view into the response that a server would send, with the server's own queries and encoder.
+//! Turns the contents of a view into the response that a server would send. Uses the same queries and encoder as a
+//! server.
 
 use std::sync::Arc;
 
@@ -64,7 +65,8 @@ async fn render_instances(
     };
     let (query, cursor) =
         (CatalogList { subject, listing: parse_health_listing(via, request, options)? }, &view.cursor);
-    // An index identifies a result only within one server's history and for the same permissions.
+    // The cache key includes the publishing server and the permissions, because an index identifies a result only
+    // within one server's history and for the same permissions.
     let permissions = cursor.permissions.map(|permissions| permissions.hex()).unwrap_or_default();
     let key = format!("{} {permissions} {} {}", cursor.publisher, cursor.is_filtered, question_of(request));
     let (lists, pretty) = (&via.api().subscriptions.lists, view.pretty || request.has_parameter("pretty"));

@@ -108,7 +108,8 @@ impl SharedRequest {
     }
 }
 
-/// Forwards a query that blocks on `index` until `deadline`. `has_waited` means that part of its wait time has passed.
+/// Forwards a blocking query that waits on `index` until `deadline`. `has_waited` means that part of the query's wait
+/// time has already passed.
 pub(super) async fn forward(
     via: ForwardTarget<'_>,
     request: &Request,
@@ -146,7 +147,8 @@ fn key_of(request: &Request, index: Index) -> Digest {
     Digest::of_chunks([&index.to_be_bytes()[..], &modes, agent.as_bytes(), question.as_bytes()])
 }
 
-/// Copies a query, with a wait time that ends at `deadline`. If there are several `wait` parameters, the first applies.
+/// Copies a query and prepends a `wait` parameter that ends at `deadline`. If there are several `wait` parameters, the
+/// first applies.
 fn with_wait_until(request: &Request, deadline: Instant) -> Result<Request, ApiError> {
     let wait = format!("{}ms", deadline.saturating_duration_since(Instant::now()).as_millis() + 1);
     let empty =

@@ -1,5 +1,5 @@
-//! `?cached` on a client agent for the routes that cannot block. The request's `Cache-Control` header limits the age of
-//! a cached response.
+//! Implements `?cached` on a client agent for routes that do not support blocking queries. The request's
+//! `Cache-Control` header limits the age of a cached response.
 
 use std::time::Duration;
 
@@ -74,14 +74,15 @@ pub(super) async fn read(api: &ClientApi, request: &Request) -> Result<Response,
     let result = api.forward_to_server(request).await;
     match &result {
         Ok(response) if !response.status.is_server_error() => {
-            // With `?stale`, the response may itself come from a cache.
+            // Do not cache a response that already has an age. With `?stale`, the response may itself come from a
+            // cache.
             if response.headers.get(AGE).is_none_or(|age| age == "0") {
                 cache.store_or_evict(&key, response);
             }
             result
         }
         _ if !api.access.settings.may_serve_cached_responses() => result,
-        _ => cache.get(&key, |age| control.allows_after_error(age)).map_or(result, Ok),
+        _ => cache.get(&key, |age| control.allows_stale_on_error(age)).map_or(result, Ok),
     }
 }
 

@@ -1,7 +1,7 @@
 //! `/v1/txn`: atomic transactions.
 //!
-//! A read-only transaction runs against the current state, never enters the log, and returns the headers of a read. The
-//! state machine defines the operations and their errors.
+//! A read-only transaction runs against the current state and never enters the Raft log. Its response has the same
+//! headers as any other read. The state machine defines the operations and their errors.
 
 pub mod body;
 
@@ -78,7 +78,7 @@ fn check_size(api: &ServerApi, value: &serde_json::Value, ops: &[TxnOp]) -> Resu
     }
 }
 
-/// Rejects a hub's write to a KV key that selects the version of a site's plugin.
+/// Rejects an operation that a hub sent if the operation writes a KV key that selects a plugin version for the site.
 fn check_plugin_keys(api: &ServerApi, request: &Request, op: &TxnOp) -> Result<(), ApiError> {
     match op {
         TxnOp::Kv(KvOp::DeleteTree { prefix }) => scope::check_tree_deletion(api, request, prefix),
@@ -106,7 +106,7 @@ async fn denied_operations(
 ) -> Result<Vec<TxnFailure>, ApiError> {
     let Some(token) = request.restricting_permissions()? else { return Ok(Vec::new()) };
     if writes {
-        // A follower that lags behind does not know the current owner of a record.
+        // Catch up before authorizing, because a lagging follower may not know the current owner of a record.
         barrier(api, Consistency::Default).await?;
     }
     let decisions = WriteAuthorizer::new(&token.rights).authorize_transaction(&api.store.snapshot(), ops);

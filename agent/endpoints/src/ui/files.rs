@@ -17,7 +17,7 @@ type File = (&'static str, &'static [u8]);
 
 include!(concat!(env!("OUT_DIR"), "/ui.rs"));
 
-/// The content security policy: pages may only load the agent's own files and call the agent.
+/// The content security policy. It lets a page load files only from this agent, and send requests only to this agent.
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
     base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'";
 
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_ui_page_has_the_correct_relative_path_to_the_api_wherever_the_ui_is_served() {
+    async fn the_ui_page_links_to_the_api_correctly_under_any_content_path() {
         for (path, above, root) in [("/ui/", "ui/", ".."), ("/a/b/", "b/", "../.."), ("/", "", ".")] {
             let ui = Ui { path: path.to_owned(), folder: None };
             let (status, _, page) = get(&ui, path).await;
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_custom_ui_directory_is_served_without_path_traversal() {
+    async fn files_outside_the_custom_ui_directory_are_not_served() {
         let folder = tempfile::tempdir().unwrap();
         let ui = Ui { path: "/ui/".to_owned(), folder: Some(folder.path().join("ui")) };
         fs::write(folder.path().join("secret"), "secret").unwrap();

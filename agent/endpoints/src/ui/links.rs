@@ -31,7 +31,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn consul_ui_links_redirect_to_the_equivalent_pages() {
+    fn a_consul_ui_url_is_redirected_to_the_equivalent_page() {
         for (path, expected) in [
             ("dc1", "./#/services"),
             ("dc1/services", "../#/services"),

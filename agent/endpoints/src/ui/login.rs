@@ -13,14 +13,15 @@ use serde_json::json;
 use super::sessions::ENDED_SESSION_TOKEN;
 use crate::{Api, respond};
 
-/// The delay after an invalid token, which slows down guessing.
+/// The delay before responding to an invalid token. The delay slows down attempts to guess a token.
 const INVALID_TOKEN_DELAY: Duration = Duration::from_secs(1);
 
-/// Returns the caller's sign-in status. A caller without any permissions gets only a prompt to sign in.
+/// Returns the caller's sign-in status. If the caller has an unknown token, or has neither a session nor any
+/// permissions, the response is a 401 that asks the caller to sign in.
 pub(super) async fn sign_in_status(api: &Api, request: &Request) -> Result<Response, ApiError> {
     let authorizer = &request.authorizer;
     if authorizer.token() == ENDED_SESSION_TOKEN {
-        // The session has ended: clear the cookie, and respond as to a request without a token.
+        // The session has ended: clear the cookie, and respond as if the request had no token.
         let mut response = get_with_token(api, request, "/v1/internal/ui/login", "").await?;
         response.set_header("set-cookie", &api.sessions.end_session(""));
         return Ok(response);

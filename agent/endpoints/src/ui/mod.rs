@@ -74,7 +74,7 @@ async fn show_service_details(api: &ServerApi, request: &Request) -> Result<Resp
 /// A predicate that reports whether the request may read a resource.
 type ReadPredicate<'a> = &'a dyn Fn(Resource<'_>) -> bool;
 
-/// Answers a blocking query with a summary of the catalog, which is computed once for all requests.
+/// Answers a blocking query with a summary of the catalog. Identical requests share one computation of the summary.
 async fn respond_with_catalog_summary(
     api: &ServerApi,
     request: &Request,

@@ -1,4 +1,5 @@
-//! The requests that a web UI session may make. The session cookie must never lead to a longer-lived credential.
+//! Limits which requests a web UI session may make. A caller must never be able to use the session cookie to obtain a
+//! longer-lived credential.
 //!
 //! Many routes return or create secrets: snapshots, the keyring, invitations, leaf certificates, prepared queries.
 //! A session therefore reaches only the routes listed here, and a new route is closed to sessions by default.
@@ -47,14 +48,15 @@ const WRITABLE_PREFIXES: [&str; 8] = [
     "/v1/operator/raft/transfer-leader",
 ];
 
-/// Path prefixes that a session may read, and write with its page key. A write here can create a management token.
+/// Path prefixes that a session may read. Writing also requires the session's page key, because a write here can create
+/// a management token.
 const ACL_PREFIXES: [&str; 4] = ["/v1/acl/token", "/v1/acl/policy", "/v1/acl/policies", "/v1/acl/role"];
 
 /// Paths below `/v1/site/NAME/` that a session may read.
 const READABLE_SITE_PATHS: [&str; 3] = ["agent/logs", "agent/metrics", "agent/monitor"];
 
-/// Path prefixes of the fleet that a session may `PUT` with its page key. These writes admit a device, or change what
-/// sites run. Starting a rollout, or changing labels or site policies, requires a token.
+/// Fleet path prefixes that a session may `PUT` with its page key. These writes admit a device or change what runs on
+/// the sites. A token is required to start a rollout or to change labels or site policies.
 const WRITABLE_FLEET_PREFIXES: [&str; 5] = [
     "/v1/fleet/rollout/pause",
     "/v1/fleet/rollout/resume",
@@ -63,14 +65,15 @@ const WRITABLE_FLEET_PREFIXES: [&str; 5] = [
     "/v1/sites/replace/",
 ];
 
-/// A session may `PUT` this path with its page key, but only to invite sites: see [`require_allowed_body`].
+/// A session may `PUT` this path with its page key, but only to invite sites: see [`reject_non_site_invitation`].
 const INVITATION_PATH: &str = "/v1/operator/invitation";
 
 /// Rejects a request that a session may not make. The body has not been read yet.
 pub(super) fn require_allowed_for_session(request: &Request, has_page_key: bool) -> Result<(), ApiError> {
     let is_below = |prefixes: &[&str]| prefixes.iter().any(|prefix| request.path.starts_with(prefix));
     let site = request.path.strip_prefix("/v1/site/");
-    // A session may not stream ACL data: streams share their encoded events, which bypass `hide_secret`.
+    // A session may not stream ACL data, because streams share their encoded events, and
+    // `remove_token_secret_for_session` does not filter those events.
     let is_acl = is_below(&ACL_PREFIXES) && request.follows.is_none();
     let is_site_read =
         site.is_some_and(|site| site.split_once('/').is_none_or(|(_, rest)| READABLE_SITE_PATHS.contains(&rest)));
@@ -90,9 +93,10 @@ pub(super) fn require_allowed_for_session(request: &Request, has_page_key: bool)
     Err(ApiError::new(StatusCode::FORBIDDEN, format!("Permission denied: {remedy}")))
 }
 
-/// Rejects a session's request for any invitation except a site's. The others lead to a certificate of this datacenter
-/// or to its federation. Like [`hide_secret`], this must run on the agent that holds the session.
-pub(crate) fn require_allowed_body(request: &Request) -> Result<(), ApiError> {
+/// Rejects a session's request for an invitation, unless the invitation is only for sites. Any other invitation would
+/// let its holder obtain a certificate of this datacenter or join the WAN federation. Like
+/// [`remove_token_secret_for_session`], this check must run on the agent that holds the session.
+pub(crate) fn reject_non_site_invitation(request: &Request) -> Result<(), ApiError> {
     let invites_sites = |wanted: InvitationRequest| wanted.site && !wanted.server && !wanted.wan;
     if request.session.is_some()
         && request.path == INVITATION_PATH
@@ -107,7 +111,7 @@ pub(crate) fn require_allowed_body(request: &Request) -> Result<(), ApiError> {
 
 /// Removes an existing token's secret from a response to a UI session. This must run on the agent that holds the
 /// session: a server that receives the forwarded request sees only the token.
-pub fn hide_secret(request: &Request, response: &mut Response) {
+pub fn remove_token_secret_for_session(request: &Request, response: &mut Response) {
     if request.session.is_some()
         && request.path.starts_with("/v1/acl/token/")
         && let Ok(mut token) = serde_json::from_slice::<Map<String, Value>>(response.body_bytes())
@@ -159,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn a_session_can_invite_only_sites() {
+    fn a_ui_session_can_create_invitations_only_for_sites() {
         for (body, is_allowed) in [
             (r#"{"Site": true, "Names": "shop-1"}"#, true),
             ("", false),
@@ -171,9 +175,9 @@ mod tests {
         ] {
             let uri = INVITATION_PATH.parse().expect("a URI");
             let mut request = Request::new(Method::PUT, &uri, &HeaderMap::new(), body.into(), None).expect("a request");
-            assert!(require_allowed_body(&request).is_ok(), "with a token: {body}");
+            assert!(reject_non_site_invitation(&request).is_ok(), "with a token: {body}");
             request.session = Some(Box::default());
-            assert_eq!(require_allowed_body(&request).is_ok(), is_allowed, "{body}");
+            assert_eq!(reject_non_site_invitation(&request).is_ok(), is_allowed, "{body}");
         }
     }
 }

@@ -21,7 +21,7 @@ use super::scope;
 /// The lifetime of a session.
 const SESSION_LIFETIME: Duration = Duration::from_secs(12 * 3600);
 
-/// The maximum number of sessions. A new session beyond that evicts the oldest.
+/// The maximum number of sessions. At this limit, a new session evicts the oldest session.
 const SESSIONS_MAX: usize = 64;
 
 /// The placeholder token of an ended session. It matches no real token.
@@ -82,7 +82,7 @@ impl Sessions {
         self.cookie(&name, SESSION_LIFETIME, is_encrypted)
     }
 
-    /// Ends a session, and returns a cookie that clears the session cookie.
+    /// Ends a session, and returns a `Set-Cookie` value that clears the session cookie.
     pub fn end_session(&self, name: &str) -> String {
         self.lock_unexpired().retain(|session| session.name != name);
         self.cookie("", Duration::ZERO, false)
@@ -97,7 +97,8 @@ impl Sessions {
     /// Attaches the session's token to a request that has no token and comes from a UI page.
     ///
     /// # Errors
-    /// 403 for a request that a session may not make. The token is attached even then, for the audit log.
+    /// Returns 403 if sessions are not allowed to make this request. The token is still attached in that case, because
+    /// the audit log needs it.
     pub(crate) fn attach_session_token(&self, request: &mut Request, headers: &HeaderMap) -> Result<(), ApiError> {
         if !request.authorizer.token().is_empty() {
             return Ok(());
@@ -141,7 +142,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_cookie_is_accepted_only_with_the_ui_header_and_until_it_expires() {
+    async fn a_session_cookie_is_accepted_only_with_the_ui_header_and_only_until_it_expires() {
         let sessions = Sessions::new(Env::real(), "n1");
         let cookie = sessions.start_session("secret", "key", true);
         assert!(cookie.contains("HttpOnly; SameSite=Strict; Secure") && !cookie.contains("secret"), "{cookie}");

@@ -16,7 +16,7 @@ pub(super) struct ConnectView {
     pub native: bool,
 }
 
-/// The endpoint family whose format to use.
+/// Selects the output format: that of the catalog endpoints or that of the agent endpoints.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum EndpointFormat {
     Catalog,

@@ -10,13 +10,13 @@ use super::pool::{Pool, member_address, member_config};
 
 const PORT_ACCESS_TABLE: &str = include_str!("../../../../tests/cases/ports.txt");
 
-/// The pool label and gossip keys of the caller in each column of the table: none, client, server, other datacenter,
-/// peer.
+/// The pool label and gossip keys of each kind of caller, in the column order of `ports.txt`: none, client, server,
+/// other datacenter, peer.
 const CALLERS: [(&str, &[u8]); 5] =
     [("lan.dc1", &[]), ("lan.dc1", &[1]), ("lan.dc1", &[1]), ("lan.dc2", &[1]), ("lan.dc1", &[2])];
 
 #[test]
-fn ports_txt_lists_exactly_which_callers_may_send_each_message() {
+fn each_message_is_accepted_from_exactly_the_callers_listed_in_ports_txt() {
     let rows: Vec<Vec<&str>> = PORT_ACCESS_TABLE
         .lines()
         .filter_map(|line| Some(line.strip_prefix("8301")?.split_whitespace().collect()))

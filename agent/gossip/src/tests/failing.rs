@@ -47,7 +47,7 @@ fn a_failed_member_is_reaped_after_the_reconnect_timeout() {
 }
 
 #[test]
-fn a_member_that_joins_later_does_not_restart_the_reap_timer_of_a_failed_member() {
+fn the_reap_timer_of_a_failed_member_is_not_restarted_when_another_member_joins() {
     let mut pool = Pool::default();
     for number in 0..4 {
         pool.add(Config { reconnect_timeout: Duration::from_secs(600), ..member_config(number) });
@@ -65,7 +65,7 @@ fn a_member_that_joins_later_does_not_restart_the_reap_timer_of_a_failed_member(
 }
 
 #[test]
-fn a_member_whose_datagrams_are_blocked_stays_alive() {
+fn a_member_stays_alive_even_if_its_datagrams_are_blocked() {
     let mut pool = Pool::with_joined_members(5);
     pool.blocked.insert(2);
     pool.run(300);
@@ -77,7 +77,7 @@ fn a_member_whose_datagrams_are_blocked_stays_alive() {
 }
 
 #[test]
-fn broadcasts_reach_a_member_whose_datagrams_are_blocked() {
+fn a_member_receives_broadcasts_even_if_its_datagrams_are_blocked() {
     let mut pool = Pool::with_joined_members(5);
     pool.blocked.insert(2);
     pool.dead.insert(4);
@@ -161,6 +161,6 @@ fn an_idle_pool_sends_only_probes_and_acks() {
     let before = pool.members[3].counters().datagrams_out;
     pool.run(100);
     let sent = pool.members[3].counters().datagrams_out - before;
-    // One ping and about one ack per second.
+    // The member sends one ping and about one ack per second.
     assert!((150..250).contains(&sent), "{sent}");
 }

@@ -21,7 +21,7 @@ fn every_member_discovers_all_others() {
 }
 
 #[test]
-fn a_join_reports_contacted_and_failed_addresses() {
+fn a_join_reports_the_number_of_contacted_members_and_the_addresses_that_failed() {
     let mut pool = Pool::default();
     (0..2).for_each(|number| pool.add(member_config(number)));
     pool.join_via_addresses(1, &[member_address(1), member_address(0), member_address(9)]);

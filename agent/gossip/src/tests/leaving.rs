@@ -12,7 +12,7 @@ fn force_leave_input(name: &str, prune: bool) -> Input {
 }
 
 #[test]
-fn a_member_that_leaves_is_marked_as_left_not_failed() {
+fn a_member_is_marked_as_left_rather_than_failed_after_leaving_gracefully() {
     let mut pool = Pool::with_joined_members(4);
     pool.step(2, Input::Leave);
     pool.run(10);
@@ -41,7 +41,7 @@ fn a_lone_member_leaves_at_once() {
 }
 
 #[test]
-fn a_member_whose_datagrams_are_blocked_can_leave() {
+fn a_member_can_leave_even_if_its_datagrams_are_blocked() {
     let mut pool = Pool::with_joined_members(4);
     pool.blocked.insert(2);
     pool.step(2, Input::Leave);
@@ -50,7 +50,7 @@ fn a_member_whose_datagrams_are_blocked_can_leave() {
 }
 
 #[test]
-fn a_member_that_left_can_rejoin() {
+fn a_member_can_rejoin_after_leaving() {
     let mut pool = Pool::with_joined_members(3);
     pool.step(2, Input::Leave);
     pool.run(10);
@@ -62,7 +62,7 @@ fn a_member_that_left_can_rejoin() {
 }
 
 #[test]
-fn force_leave_of_a_failed_member_reaches_all_members() {
+fn force_leave_marks_a_failed_member_as_left_on_all_other_members() {
     let mut pool = Pool::with_joined_members(4);
     pool.dead.insert(3);
     pool.run(30);

@@ -41,7 +41,7 @@ fn a_second_member_with_the_same_name_is_rejected() {
 }
 
 #[test]
-fn a_joining_node_with_the_local_members_name_is_rejected() {
+fn a_join_is_rejected_if_the_new_node_has_the_name_of_the_contacted_member() {
     let mut pool = Pool::with_joined_members(2);
     pool.add(Config { name: "m0".into(), ..member_config(5) });
     pool.join(2, 0);

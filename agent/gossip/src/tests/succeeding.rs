@@ -38,15 +38,15 @@ fn assert_rejoined_cleanly(mut pool: Pool) -> Pool {
 }
 
 #[test]
-fn a_member_that_lost_its_disk_regains_its_name_immediately() {
+fn a_member_immediately_regains_its_name_after_a_restart_with_a_new_node_id() {
     let mut pool = pool_with_restarted_member(Config { id: NodeId(7), incarnation: 9, ..member_config(1) });
     assert!(pool.run_until(1, |pool| is_listed_as_alive(pool, 3)).is_some());
     assert_rejoined_cleanly(pool);
 }
 
-/// The clock moves backward on a host without a real-time clock that starts before its time is synchronized.
+/// The clock can move backward if a host has no real-time clock and the agent starts before the time is synchronized.
 #[test]
-fn a_member_that_lost_its_disk_regains_its_name_even_if_its_clock_went_backward() {
+fn a_member_with_a_new_node_id_regains_its_name_even_if_its_clock_went_backward() {
     let mut pool = Pool::default();
     (0..3).for_each(|number| pool.add(Config { incarnation: 1000, ..member_config(number) }));
     (1..3).for_each(|number| pool.join(number, 0));
@@ -86,8 +86,8 @@ fn a_new_host_takes_over_a_dead_members_name_despite_a_lower_incarnation_number(
     assert_rejoined_cleanly(pool);
 }
 
-/// One member is offline while another member moves. It then receives the moved member's refutation before it learns
-/// the new address.
+/// Member A is offline while member B changes its address. After reconnecting, A receives B's refutation before it
+/// learns B's new address.
 #[test]
 fn a_moved_member_is_not_marked_as_failed_by_a_peer_that_missed_the_address_change() {
     for id in [NodeId(1001), NodeId(7)] {
@@ -147,7 +147,7 @@ fn a_conflicting_broadcast_cannot_take_over_the_name_of_a_live_member() {
 }
 
 #[test]
-fn a_join_that_waits_on_a_name_conflict_ends_when_the_contacted_member_leaves() {
+fn a_pending_join_ends_if_the_contacted_member_leaves_during_a_name_conflict() {
     let mut pool =
         pool_with_restarted_member(Config { address: member_address(9), incarnation: 9, ..member_config(1) });
     pool.run_for(std::time::Duration::from_millis(5));

@@ -32,7 +32,7 @@ pub struct Authorizer {
 struct TokenRestrictions {
     /// The token's permissions; `None` for an unknown token.
     resolved: Option<Arc<ResolvedToken>>,
-    /// Whether a permission check has failed, so that a list may have been filtered.
+    /// Whether a permission check has failed. If so, items may have been filtered out of a list.
     refused: AtomicBool,
 }
 
@@ -99,7 +99,8 @@ impl Authorizer {
         self.limits.as_ref().is_some_and(|limits| limits.refused.load(Ordering::Relaxed))
     }
 
-    /// Returns whether any permission check has failed, as [`Authorizer::has_denied_access`] does, and resets that flag.
+    /// Returns whether any permission check has failed, as [`Authorizer::has_denied_access`] does, and resets that
+    /// flag.
     pub fn take_denied_flag(&self) -> bool {
         self.limits.as_ref().is_some_and(|limits| limits.refused.swap(false, Ordering::Relaxed))
     }

@@ -24,7 +24,7 @@ pub fn parse_json_body(body: &[u8]) -> Result<Value, ApiError> {
 /// Parses the first JSON value in `body`.
 ///
 /// # Errors
-/// The JSON is invalid, with the message of Go's decoder, or the encoding is unsupported.
+/// The JSON is invalid, or the encoding is unsupported. For invalid JSON, the message matches that of Go's decoder.
 pub fn parse_first_json_value(body: &[u8]) -> Result<Value, String> {
     let (text, replaced) = decode_text_lossy(body)?;
     if let Some(why) = replaced {
@@ -53,11 +53,11 @@ pub fn string_field_or_empty<'a>(object: &'a Value, name: &str) -> &'a str {
     field_of(object, name).and_then(Value::as_str).unwrap_or_default()
 }
 
-/// Decodes a body as text. Also returns the reason if invalid characters were replaced.
+/// Decodes a body as text. If invalid characters were replaced, also returns the decoding error that describes them.
 fn decode_text_lossy(body: &[u8]) -> Result<(Cow<'_, str>, Option<DecodeError>), String> {
     match text::decode(body) {
         Ok(text) => Ok((text, None)),
-        // Go replaces invalid UTF-8 instead of rejecting it, so some clients rely on sending invalid UTF-8.
+        // Replace invalid UTF-8 instead of rejecting it, because Go does so and some clients rely on that behavior.
         Err(error @ DecodeError::NotUtf8 { .. }) => {
             let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body);
             Ok((String::from_utf8_lossy(body), Some(error)))

@@ -56,7 +56,8 @@ pub fn push_number(number: u64, out: &mut String) {
     out.push_str(str::from_utf8(&digits[at..]).expect("digits are ASCII"));
 }
 
-/// Whether `text` certainly needs no Go-specific escaping: it has no `<`, `>`, `&` or first byte of a line separator.
+/// Returns `true` only if `text` needs no Go-specific escaping: it contains no `<`, `>` or `&`, and no byte that could
+/// start a Unicode line separator.
 ///
 /// Scans each block without an early exit, so that the compiler can vectorize the loop.
 fn needs_no_go_escaping(text: &[u8]) -> bool {

@@ -1,8 +1,9 @@
 //! Path normalization, compatible with Go's router.
 //!
-//! A path with empty or dot segments, or a prefix without its trailing slash, gets a 301 to the normalized path. Consul
-//! clients rely on both redirects. There are two exceptions: a write is served directly, because clients drop the body
-//! on a redirect, and KV keys are used as written.
+//! Two kinds of path get a 301 redirect to the normalized path: a path with empty or dot segments, and a route prefix
+//! without its trailing slash. Consul clients rely on both redirects. There are two exceptions. First, a write is
+//! served without a redirect, because clients drop the body when they follow a redirect. Second, KV keys are not
+//! normalized.
 
 use agent_compat::go::escape_path;
 use hyper::{Method, StatusCode};
@@ -42,7 +43,7 @@ fn is_clean(path: &str) -> bool {
     true
 }
 
-/// Normalizes a path. Once the normalized prefix equals `enough`, the rest is copied unchanged.
+/// Normalizes a path from left to right. If the output so far equals `enough`, copies the rest of the path unchanged.
 fn clean_path(path: &str, enough: &str) -> String {
     let mut clean = String::from("/");
     let mut rest = path;

@@ -45,7 +45,7 @@ fn path_secret(path: &str) -> Option<&str> {
     match (segments.nth(1)?, segments.next()?) {
         // Legacy token IDs are secrets, and may contain slashes.
         ("acl", action @ ("info" | "clone" | "destroy")) => Some(path.split_once(action)?.1.trim_matches('/')),
-        // A secret ID is easily passed in place of the accessor ID.
+        // Hide this segment, because a user can easily pass a secret ID in place of the accessor ID by mistake.
         ("acl", "token" | "tokens") => segments.next().filter(|id| *id != "self"),
         // The ID of a prepared query is a credential, because the query runs with its stored token.
         ("query", id) => Some(id).filter(is_uuid),

@@ -25,7 +25,7 @@ pub type UpgradeHandler = Box<dyn FnOnce(Box<dyn Stream>) -> Pin<Box<dyn Future<
 pub struct Request {
     /// The method.
     pub method: Method,
-    /// The decoded path; normalized, except for GET and HEAD.
+    /// The decoded path. It is also normalized, unless the method is GET or HEAD.
     pub path: String,
     /// The decoded query parameters, in order.
     pub query: Vec<(String, String)>,
@@ -33,9 +33,9 @@ pub struct Request {
     pub raw_query: Option<String>,
     /// The body, within the route's limit.
     pub body: Bytes,
-    /// The unread body of a large snapshot, instead of `body`.
+    /// The unread body of a large snapshot upload. If set, it is used instead of `body`.
     pub upload: Option<Box<Incoming>>,
-    /// Passes a handler to the connection, if the request has an `Upgrade` header.
+    /// The channel for handing the connection over to a handler; set if the request has an `Upgrade` header.
     pub upgrade: Option<mpsc::Sender<UpgradeHandler>>,
     /// The client's address; `None` on a Unix socket.
     pub peer: Option<SocketAddr>,
@@ -62,8 +62,8 @@ pub struct Request {
 }
 
 impl Request {
-    /// Parses a request. The result keeps no reference to `headers`. They are slices of the connection's buffer, so a
-    /// reference would keep the whole buffer allocated during a blocking query.
+    /// Parses a request. The result keeps no reference to `headers`, because the headers are slices of the connection's
+    /// buffer. A reference would keep that whole buffer allocated during a blocking query.
     ///
     /// # Errors
     /// 400 if the path is badly encoded or contains a control character; 500 if the query is badly encoded.
@@ -172,7 +172,7 @@ impl Request {
     }
 
     /// Returns the client's address for logging.
-    pub fn peer_label(&self) -> String {
+    pub fn client_address_label(&self) -> String {
         self.peer.map_or_else(|| "unix".to_owned(), |peer| peer.to_string())
     }
 }
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn token_precedence_is_header_then_bearer_then_query() {
+    fn the_token_header_overrides_a_bearer_token_which_overrides_the_query_parameter() {
         let all = [("x-consul-token", "one"), ("authorization", "Bearer two")];
         assert_eq!(request("/?token=three", &all).authorizer.token(), "one");
         assert_eq!(request("/?token=three", &all[1..]).authorizer.token(), "two");

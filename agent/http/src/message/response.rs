@@ -11,7 +11,7 @@ pub use crate::{Chunks, Content};
 /// The initial capacity of the header map, which fits most responses.
 const INITIAL_HEADER_CAPACITY: usize = 8;
 
-/// The header names of read responses.
+/// The names of the headers in responses to read requests.
 pub mod names {
     use hyper::header::HeaderName;
 
@@ -28,7 +28,8 @@ pub mod names {
     pub static TOKEN_EXPIRES: HeaderName = HeaderName::from_static("x-lictor-token-expires");
     /// The agent's `acl.default_policy`.
     pub static DEFAULT_ACL_POLICY: HeaderName = HeaderName::from_static("x-consul-default-acl-policy");
-    /// A warning about a part of a config entry that does not behave as written. The header can be repeated.
+    /// A warning that part of a config entry does not have the effect that it specifies. A response can have several of
+    /// these headers.
     pub static WARNING: HeaderName = HeaderName::from_static("x-lictor-warning");
     /// The consistency mode of the read.
     pub static CONSISTENCY: HeaderName = HeaderName::from_static("x-consul-effective-consistency");

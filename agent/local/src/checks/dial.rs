@@ -1,7 +1,7 @@
 //! Opens TCP connections. Error messages match Go's.
 //!
-//! All IPv4 and IPv6 addresses of a name are tried within one deadline, and the first error is reported. A port may be
-//! a service name.
+//! All IPv4 and IPv6 addresses of a host name are tried within one deadline, and the first error is reported. A port
+//! may be given as a service name, such as `http`.
 
 use std::io;
 use std::net::SocketAddr;
@@ -18,8 +18,8 @@ const SERVICES_FILE: &str = "/etc/services";
 const COMMON_SERVICES: &str = "ftp 21/tcp\nssh 22/tcp\ntelnet 23/tcp\nsmtp 25/tcp\ndomain 53/tcp\ndomain 53/udp\n\
     http 80/tcp\npop3 110/tcp\nimap 143/tcp\nhttps 443/tcp\nimaps 993/tcp\npop3s 995/tcp";
 
-/// The minimum timeout for each of several addresses, as in Go.
-const ADDRESS_TIMEOUT_MIN: Duration = Duration::from_secs(2);
+/// The minimum connect timeout per address when a host name has several addresses, as in Go.
+const COMMON_SERVICE_PORTS: Duration = Duration::from_secs(2);
 
 /// Opens a connection to `host:port` before `deadline`.
 ///
@@ -29,7 +29,7 @@ pub(super) async fn dial(host_port: &str, deadline: Instant) -> Result<TcpStream
     dial_unless_port_forbidden(host_port, &[], deadline).await
 }
 
-/// Opens a connection as [`dial`] does, but fails if the target is one of the `closed_ports` on this host.
+/// Opens a connection as [`dial`] does, but fails if the target is on this host and its port is in `closed_ports`.
 pub(super) async fn dial_unless_port_forbidden(
     host_port: &str,
     closed_ports: &[u16],
@@ -43,7 +43,7 @@ pub(super) async fn dial_unless_port_forbidden(
     for (place, address) in addresses.iter().enumerate() {
         let left = deadline.saturating_duration_since(Instant::now());
         let others = u32::try_from(addresses.len() - place).unwrap_or(u32::MAX);
-        let share = (left / others).max(ADDRESS_TIMEOUT_MIN).min(left);
+        let share = (left / others).max(COMMON_SERVICE_PORTS).min(left);
         let error = match timeout(share, TcpStream::connect(address)).await {
             Ok(Ok(stream)) => return Ok(stream),
             Ok(Err(error)) => format!("dial tcp {address}: connect: {}", go_style_os_error(&error)),

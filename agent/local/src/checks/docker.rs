@@ -1,7 +1,7 @@
-//! Docker checks: a command in a container whose exit code is the result.
+//! Docker checks run a command in a container. The command's exit code is the result.
 //!
-//! [`ExecRuns`] decides when a command that hangs is started again. Before a check's first run, the engine is asked for
-//! the runs that an earlier agent process left behind.
+//! [`ExecRuns`] decides when to start a command again if its previous run hangs. Before a check first runs, the agent
+//! asks the container engine for the runs that an earlier agent process left behind, and inherits them.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -17,7 +17,8 @@ use super::critical_outcome;
 use super::script::status_of;
 use crate::container_engine::{Engine, EngineError};
 
-/// How often a check's first run asks whether the inherited runs have ended.
+/// The interval at which a check polls for the end of the runs that it inherited from an earlier agent process. A check
+/// polls only before its own first run.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The maximum number of checks whose runs are remembered. Removed checks leave their entry behind.
@@ -31,8 +32,8 @@ pub(super) struct Command {
     pub args: Vec<String>,
 }
 
-/// The runs of one command that were not seen to end.
-struct Unfinished {
+/// The runs of one command that may still be in progress.
+struct UnfinishedRuns {
     runs: ExecRuns,
     /// When the last run started, or when the runs were inherited.
     since: Instant,
@@ -41,7 +42,7 @@ struct Unfinished {
 /// Runs Docker checks, and remembers the commands that they have left running.
 #[derive(Default)]
 pub(super) struct DockerProber {
-    unfinished: Mutex<BTreeMap<Command, Unfinished>>,
+    unfinished: Mutex<BTreeMap<Command, UnfinishedRuns>>,
 }
 
 impl DockerProber {
@@ -55,10 +56,11 @@ impl DockerProber {
         let engine = socket.map_or_else(Engine::default, Engine::with_socket);
         let probe = async {
             if !self.unfinished.lock().contains_key(command) {
-                if let Err(error) = timeout(limit, self.inherit_runs(&engine, command)).await? {
+                if let Err(error) = timeout(limit, self.track_preexisting_runs(&engine, command)).await? {
                     return Ok(Err(error));
                 }
-                // An inherited run may have only just started. It hangs if it outlasts the check's timeout.
+                // Wait for the inherited runs, because they may have only just started. An inherited run counts as
+                // hanging only if it outlasts the check's timeout.
                 let _ = timeout(limit, self.wait_until_due(&engine, command)).await;
             }
             timeout(limit, self.run(&engine, command, output_bytes_max)).await
@@ -87,7 +89,7 @@ impl DockerProber {
     }
 
     /// Records the runs of `command` that are in progress, except those that another check has started.
-    async fn inherit_runs(&self, engine: &Engine, command: &Command) -> Result<(), EngineError> {
+    async fn track_preexisting_runs(&self, engine: &Engine, command: &Command) -> Result<(), EngineError> {
         let mut ids = engine.running_execs(&command.container, &command.args).await?;
         let mut all = self.unfinished.lock();
         ids.retain(|id| !all.values().any(|other| other.runs.has_started(id)));
@@ -97,7 +99,7 @@ impl DockerProber {
             let oldest = oldest.clone();
             all.remove(&oldest);
         }
-        all.insert(command.clone(), Unfinished { runs: ExecRuns::inherit(ids), since: Instant::now() });
+        all.insert(command.clone(), UnfinishedRuns { runs: ExecRuns::inherit(ids), since: Instant::now() });
         Ok(())
     }
 
@@ -107,7 +109,7 @@ impl DockerProber {
         }
     }
 
-    /// Whether the last run still hangs, and the next one is not due yet.
+    /// Whether the check must wait, because its last run is still hanging and its next run is not due yet.
     async fn must_wait(&self, engine: &Engine, command: &Command) -> Result<bool, EngineError> {
         let runs = self.unfinished.lock().get(command).map(|one| one.runs.clone());
         let Some(runs) = runs.filter(|runs| runs.retry_delay().is_some()) else { return Ok(false) };

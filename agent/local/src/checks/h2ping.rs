@@ -56,7 +56,7 @@ async fn start_http2_session<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>
     let ping_pong = connection.ping_pong();
     let mut driver = JoinSet::new();
     driver.spawn_boxed(async move {
-        // Pending requests observe a connection error themselves.
+        // Ignore a connection error here, because the pending requests report it themselves.
         let _ = connection.await;
     });
     Ok(Session { requests, ping_pong, _driver: driver })

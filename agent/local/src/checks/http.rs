@@ -168,8 +168,8 @@ fn serialize_request(request: &Request<'_>, hop: &Hop<'_>) -> Result<Vec<u8>, St
             return Err(format!("net/http: invalid header field value for {name:?}"));
         }
     }
-    // A proxy drops the headers that `Connection` lists. A check with restricted API access may not set `Connection`,
-    // because it could thereby remove the header that restricts its access.
+    // Do not send a configured `Connection` header if the check has restricted API access. A proxy drops the headers
+    // that `Connection` lists, so the check could otherwise remove the header that restricts its access.
     let is_sent = |(name, _): &(&String, _)| hop.api == ApiAccess::Full || !name.eq_ignore_ascii_case("connection");
     let own = |wanted: &str| request.header.iter().filter(is_sent).find(|(name, _)| name.eq_ignore_ascii_case(wanted));
     let mut lines = vec![format!("{} {} HTTP/1.1", hop.method, hop.url.target)];
@@ -210,7 +210,7 @@ fn is_valid_http_token(text: &str) -> bool {
 }
 
 /// Percent-decodes the `user:password` of a URL. Go rejects a `%` that does not start an escape; this function keeps
-/// such a `%`, because passwords contain them.
+/// such a `%`, because passwords may contain a literal `%`.
 fn percent_decode_credentials(text: &str) -> Vec<u8> {
     let mut decoded = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
@@ -235,8 +235,8 @@ fn is_redirect(code: u16) -> bool {
     matches!(code, 301 | 302 | 303 | 307 | 308)
 }
 
-/// Builds the request that follows a redirect: 307 and 308 repeat the request, and other codes switch to GET without a
-/// body.
+/// Builds the next request after a redirect. Status codes 307 and 308 repeat the request. Other codes drop the body and
+/// switch every method except HEAD to GET.
 fn next_redirect_hop<'a>(hop: Hop<'a>, code: u16, location: &str, home: &str) -> Result<Hop<'a>, String> {
     let url = hop.url.join(location)?;
     let repeats = matches!(code, 307 | 308);
@@ -247,8 +247,8 @@ fn next_redirect_hop<'a>(hop: Hop<'a>, code: u16, location: &str, home: &str) ->
     let mut referer = hop.url.referer();
     // Omit the query from a `Referer` sent to another host, because the query may contain an API key.
     referer.truncate(referer.find('?').filter(|_| !at_home).unwrap_or(referer.len()));
-    // A redirect to a new address must not be granted an agent's default token, because the checked server chooses that
-    // address.
+    // After a redirect to a different address, the request must not be granted an agent's default token, because the
+    // server being checked chooses that address.
     let api = if url.host == hop.url.host { hop.api } else { hop.api.max(ApiAccess::OwnToken) };
     Ok(Hop { method, url, body, referer: Some(referer).filter(|_| !leaves_https), at_home, api })
 }

@@ -1,8 +1,8 @@
 //! Script checks: the exit code of a process is the result.
 //!
 //! The process runs in its own process group, which is killed on timeout or cancellation. Standard output and standard
-//! error are captured in the order written, and only the tail becomes the check's output. The start is searched for Nagios
-//! performance data.
+//! error are captured in the order written, and only the tail becomes the check's output. The start of the captured
+//! output is searched for Nagios performance data.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -25,19 +25,19 @@ use super::script_memory;
 use super::tail::Tail;
 
 /// How long to wait for a killed process group to close its output.
-const KILLED_OUTPUT_TIMEOUT: Duration = Duration::from_secs(1);
+const OUTPUT_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The check output for a script that was killed before it printed anything.
 pub(super) const KILLED_MESSAGE: &str =
     "the script was ended by SIGKILL, which the kernel sends when the host is out of memory";
 
 /// The start and the end of a script's output.
-struct Captured {
+struct CapturedOutput {
     head: Vec<u8>,
     tail: Tail,
 }
 
-impl Captured {
+impl CapturedOutput {
     fn push(&mut self, chunk: &[u8]) {
         let room = perfdata::OUTPUT_BYTES_MAX - self.head.len();
         self.head.extend_from_slice(&chunk[..room.min(chunk.len())]);
@@ -53,8 +53,8 @@ impl Captured {
     }
 }
 
-/// Runs a script, and returns its outcome and performance data. The error is the check's output if the script did not
-/// start, or if the agent had to kill it.
+/// Runs a script, and returns its outcome and performance data. Returns an error if the script did not start or the
+/// agent had to kill it. The error message becomes the check's output.
 pub(super) async fn probe(
     args: &[String],
     timeout: Duration,
@@ -66,7 +66,7 @@ pub(super) async fn probe(
         .map_err(|error| exec_error_message(program, &error))?;
     let group = ProcessGroup::led_by(&child);
     let deadline = tokio::time::Instant::now() + timeout;
-    let mut captured = Captured { head: Vec::new(), tail: Tail::new(output_bytes_max) };
+    let mut captured = CapturedOutput { head: Vec::new(), tail: Tail::new(output_bytes_max) };
     let process = child.id().expect("the process has not been waited for");
     script_memory::raise_oom_score(process);
     let ended = tokio::select! {
@@ -90,7 +90,7 @@ pub(super) async fn probe(
             drop(group);
             // Output written before the kill is still in the pipe.
             let rest = read_output_and_wait(&mut child, &mut output, &mut captured);
-            let _ = tokio::time::timeout(KILLED_OUTPUT_TIMEOUT, rest).await;
+            let _ = tokio::time::timeout(OUTPUT_CLOSE_TIMEOUT, rest).await;
             Err(text::script_timeout_output(timeout, &captured.text(output_bytes_max)))
         }
     }
@@ -108,7 +108,7 @@ fn spawn(args: &[String]) -> io::Result<(Child, pipe::Receiver)> {
         .kill_on_drop(true);
     let child = command.spawn()?;
     agent_runtime::open_files::restore_limit(child.id());
-    // `command` owns the write ends, and the pipe reaches EOF only once they are closed.
+    // Drop `command`, because it owns the pipe's write ends, and the pipe reaches EOF only once they are closed.
     drop(command);
     Ok((child, pipe::Receiver::from_owned_fd(OwnedFd::from(reader))?))
 }
@@ -117,7 +117,7 @@ fn spawn(args: &[String]) -> io::Result<(Child, pipe::Receiver)> {
 async fn read_output_and_wait(
     child: &mut Child,
     output: &mut pipe::Receiver,
-    captured: &mut Captured,
+    captured: &mut CapturedOutput,
 ) -> io::Result<ExitStatus> {
     let mut chunk = [0; 4096];
     loop {

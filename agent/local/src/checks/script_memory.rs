@@ -1,8 +1,9 @@
-//! Kills a script check that leaks memory before the leak gets the agent killed.
+//! Kills a check script that leaks memory, before the shortage of memory causes the agent to be killed.
 //!
-//! Before the kernel kills a process, it repeatedly evicts the code pages of all processes. On a small device, that
-//! stalls the agent for longer than the watchdog timeout, so the agent kills such a script first. The files in `/proc`
-//! are kernel tables, so reading them does not wait for a disk.
+//! Before the kernel's OOM killer acts, the kernel repeatedly evicts the code pages of all processes. On a small
+//! device, these evictions stall the agent for longer than the watchdog timeout, so the agent kills a leaking script
+//! first. The agent measures memory through `/proc`, whose files are kernel tables and can be read without waiting for
+//! a disk.
 
 use std::fs;
 use std::path::Path;
@@ -14,12 +15,12 @@ use tokio::time::Instant;
 
 /// While the host is out of memory, a script is measured again each time the available memory falls by this many KiB,
 /// and otherwise after `RESCAN_INTERVAL`.
-const RESCAN_STEP_KIB: u64 = 4 << 10;
+const RESCAN_MEMORY_DROP_KIB: u64 = 4 << 10;
 const RESCAN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Makes the kernel's OOM killer choose the script before the agent, even if the script uses less memory.
 pub(super) fn raise_oom_score(process: u32) {
-    // The script may have exited already.
+    // Ignore errors, because the script may have exited already.
     let _ = fs::write(format!("/proc/{process}/oom_score_adj"), "500");
 }
 
@@ -29,11 +30,11 @@ pub(super) async fn until_group_exhausts_memory(group: u32) -> u64 {
     let (proc, mut peak_kib, mut scanned_at) = (Path::new("/proc"), 0, Instant::now());
     while let Some(memory) = host_memory(proc) {
         peak_kib = peak_kib.max(memory.available_kib);
-        let is_falling = peak_kib - memory.available_kib >= RESCAN_STEP_KIB;
+        let is_falling = peak_kib - memory.available_kib >= RESCAN_MEMORY_DROP_KIB;
         if memory.is_exhausted() && (is_falling || scanned_at.elapsed() >= RESCAN_INTERVAL) {
-            // Pause the script while the available memory is falling: a growing script could use up the rest before the
-            // status of every process is read. Otherwise do not pause it, because `SIGSTOP` interrupts some system
-            // calls.
+            // Pause the script while the available memory is falling, because a growing script could use up the
+            // remaining memory before the status of every process has been read. If the available memory is not
+            // falling, do not pause the script, because `SIGSTOP` interrupts some system calls.
             if is_falling {
                 signal_process_group(group, Signal::STOP);
             }
@@ -52,7 +53,7 @@ pub(super) async fn until_group_exhausts_memory(group: u32) -> u64 {
 
 fn signal_process_group(group: u32, signal: Signal) {
     if let Some(group) = Pid::from_raw(group.cast_signed()) {
-        // The script may have exited already.
+        // Ignore errors, because the script may have exited already.
         let _ = kill_process_group(group, signal);
     }
 }
@@ -84,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_script_exceeds_its_memory_limit_only_while_the_host_is_low_on_memory() {
+    fn the_script_memory_limit_applies_only_while_the_host_is_low_on_memory() {
         let proc = tempfile::tempdir().unwrap();
         for (process, group, kib) in [(7, 7, 10_000), (8, 7, 20_000), (9, 9, 20_000)] {
             let directory = proc.path().join(process.to_string());

@@ -30,7 +30,7 @@ pub(crate) async fn read(permit: &Permit) -> Result<(Values, Redactor), String> 
 
 /// The text of a file without its final line break.
 async fn read_value(path: &Path) -> io::Result<Secret> {
-    // Opening a pipe would block a thread forever.
+    // Accept only regular files, because opening a pipe would block a thread forever.
     if !tokio::fs::metadata(path).await?.is_file() {
         return Err(io::Error::other("the path is not a regular file"));
     }

@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keeps_only_the_last_bytes() {
+    fn a_tail_buffer_keeps_only_the_last_bytes() {
         let mut tail = Tail::new(4);
         for chunk in ["ab", "", "cde", "f"] {
             tail.push(chunk.as_bytes());

@@ -1,4 +1,4 @@
-//! TCP checks: a connection that opens passes; with TLS, its handshake must also succeed.
+//! TCP checks, which pass if a connection can be opened. With TLS, the handshake must also succeed.
 
 use std::time::Duration;
 

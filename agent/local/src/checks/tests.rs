@@ -117,7 +117,7 @@ async fn the_http_status_code_determines_the_check_status_and_output() {
 }
 
 #[tokio::test]
-async fn http_sends_the_configured_request_with_consuls_default_headers() {
+async fn an_http_check_sends_the_configured_request_with_consuls_default_headers() {
     let seen = Arc::new(Mutex::new(String::new()));
     let sink = seen.clone();
     let address = serve(move |request| {
@@ -154,7 +154,7 @@ async fn http_sends_the_configured_request_with_consuls_default_headers() {
 }
 
 #[tokio::test]
-async fn http_follows_redirects_up_to_a_limit() {
+async fn an_http_check_follows_redirects_up_to_a_limit() {
     let address = serve(|request| match request.split(' ').nth(1).unwrap() {
         "/loop" => "HTTP/1.1 302 Found\r\nLocation: /loop\r\nContent-Length: 0\r\n\r\n".to_owned(),
         "/a/start" => "HTTP/1.1 302 Found\r\nLocation: end\r\nContent-Length: 0\r\n\r\n".to_owned(),
@@ -178,7 +178,7 @@ async fn http_follows_redirects_up_to_a_limit() {
 }
 
 #[tokio::test]
-async fn http_output_keeps_the_end_of_a_long_response_body() {
+async fn an_http_check_outputs_only_the_end_of_a_long_response_body() {
     let address = serve(|_| http_response_text("200 OK", &("x".repeat(10_000) + "end"))).await;
     let url = format!("http://{address}/");
     let output = run(http_check(url.clone())).await.output;
@@ -289,7 +289,7 @@ async fn certificates_are_verified_unless_skip_verify_is_set() {
 }
 
 #[tokio::test]
-async fn tcp_passes_when_the_connection_opens() {
+async fn a_tcp_check_passes_when_the_connection_opens() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (open, closed) = (listener.local_addr().unwrap(), closed_port());
     let port = open.port();
@@ -306,7 +306,7 @@ async fn tcp_passes_when_the_connection_opens() {
 }
 
 #[tokio::test]
-async fn tcp_with_tls_passes_only_if_the_handshake_succeeds() {
+async fn a_tcp_check_with_tls_passes_only_if_the_handshake_succeeds() {
     let (address, roots) = serve_tls().await;
     let tls = TlsOptions { server_name: "foo.example".into(), skip_verify: false };
     let kind = CheckKind::Tcp { address: address.to_string(), use_tls: true, tls };
@@ -317,10 +317,11 @@ async fn tcp_with_tls_passes_only_if_the_handshake_succeeds() {
 }
 
 #[tokio::test]
-async fn udp_passes_unless_the_port_is_closed() {
+async fn a_udp_check_passes_unless_the_port_is_closed() {
     let silent = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let (open, closed) = (silent.local_addr().unwrap(), closed_port());
-    // A silent port passes after the timeout. The error for a closed port may take a moment to arrive.
+    // The check of a port that never responds passes after the timeout. The check of the closed port gets a longer
+    // timeout, because the error may take a moment to arrive.
     for (address, timeout_ms, expected) in [
         (open, 50, passing_outcome(format!("UDP connect {open}: Success"))),
         (closed, 5_000, critical_outcome(format!("udp {closed}: connection refused"))),
@@ -446,7 +447,7 @@ async fn answer_grpc(stream: TcpStream, answer: FakeGrpcResponse) {
 }
 
 #[tokio::test]
-async fn grpc_passes_when_the_service_is_serving() {
+async fn a_grpc_check_passes_when_the_health_status_is_serving() {
     let (serving, ailing) =
         (serve_grpc(FakeGrpcResponse::Status(1)).await, serve_grpc(FakeGrpcResponse::Status(2)).await);
     let (unknown, closed) = (serve_grpc(FakeGrpcResponse::Code("5")).await, closed_port());
@@ -467,7 +468,7 @@ async fn grpc_passes_when_the_service_is_serving() {
 }
 
 #[tokio::test]
-async fn h2ping_passes_only_for_http2_servers() {
+async fn an_h2ping_check_passes_only_for_http2_servers() {
     let server = serve_grpc(FakeGrpcResponse::Status(1)).await;
     let ping = |address: SocketAddr| {
         run(CheckKind::H2ping { address: address.to_string(), use_tls: false, tls: TlsOptions::default() })

@@ -161,7 +161,7 @@ async fn serve(certificate: CertificateDer<'static>, key: PrivateKeyDer<'static>
 
 async fn answer_any_check(mut stream: tokio_rustls::server::TlsStream<tokio::net::TcpStream>) {
     if stream.get_ref().1.alpn_protocol() != Some(b"h2") {
-        // A TCP check sends nothing.
+        // Respond only if the client sends data, because a TCP check sends nothing.
         if stream.read(&mut [0; 1024]).await.is_ok_and(|read| read > 0) {
             stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n").await.unwrap();
         }
@@ -209,7 +209,7 @@ async fn a_trusted_self_signed_certificate_passes() {
 }
 
 #[tokio::test]
-async fn a_trusted_self_signed_certificate_needs_a_valid_name_and_dates() {
+async fn a_trusted_self_signed_certificate_is_rejected_if_it_has_expired_or_has_the_wrong_name() {
     let refusal =
         async |last_year, server_name: &str, trusted: fn(&CertificateDer<'static>) -> Vec<CertificateDer<'static>>| {
             let (certificate, key) = self_signed_ca_certificate(last_year);
@@ -251,7 +251,7 @@ async fn errors_explain_why_a_certificate_cannot_be_verified() {
 }
 
 #[tokio::test]
-async fn errors_explain_unsupported_tls_versions_and_cipher_suites() {
+async fn the_check_output_explains_that_a_tls_version_or_cipher_suite_is_unsupported() {
     let folder = generate_self_signed_certificate("rsa:2048");
     let versions = "remote error: tls: protocol version not supported: the server supports neither TLS 1.2 nor TLS 1.3";
     let suites = "remote error: tls: handshake failure: the server may require a client certificate, or may accept \
@@ -270,13 +270,13 @@ async fn errors_explain_unsupported_tls_versions_and_cipher_suites() {
 }
 
 #[tokio::test]
-async fn the_error_names_the_obsolete_tls_version_of_the_server() {
+async fn an_obsolete_server_tls_version_is_named_in_the_error() {
     for (version, name) in [([3, 0], "SSL 3.0"), ([3, 1], "TLS 1.0"), ([3, 2], "TLS 1.1")] {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        // The server ignores newer version negotiation and replies with its highest version (RFC 2246, section
-        // 7.4.1.3): record and message headers, the version, 32 random bytes, no session, a cipher suite, no
-        // compression.
+        // The server ignores the version negotiation of newer TLS versions and replies with its own highest version
+        // (RFC 2246, section 7.4.1.3). The reply contains the record and message headers, the version, 32 random bytes,
+        // an empty session ID, a cipher suite and the null compression method.
         let greeting = [&[22, 3, 1, 0, 42, 2, 0, 0, 38], &version[..], &[7; 32], &[0, 0, 47, 0]].concat();
         let server = tokio::spawn(async move {
             let (mut stream, _) = listener.accept().await.unwrap();

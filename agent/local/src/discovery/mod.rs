@@ -9,7 +9,7 @@ mod task;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use agent_core::discovery::{Reconciler, remove_undeclared};
+use agent_core::discovery::{Reconciler, undeclared_discoverer_removals};
 use agent_core::local::Input;
 use agent_core::state::tables::UnixMs;
 use agent_runtime::env::Env;
@@ -61,7 +61,7 @@ impl Discoverer {
     /// The outcome of the recent runs.
     pub fn status(&self) -> Status {
         let state = self.state();
-        Status { missing: state.reconciler.missing_count(), ..state.status.clone() }
+        Status { missing: state.reconciler.missing_service_count(), ..state.status.clone() }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -85,9 +85,10 @@ impl Discovery {
         env: &Env,
     ) {
         self.tasks.shutdown().await;
-        // Inputs are applied in order, so after this tick the view includes every change that the stopped tasks queued.
+        // Send a tick and wait for it. Inputs are applied in order, so the view then includes every change that the
+        // stopped tasks had queued.
         let _ = local.send(Input::Tick).await;
-        for removal in remove_undeclared(&local.view(), |name| declared.contains_key(name)) {
+        for removal in undeclared_discoverer_removals(&local.view(), |name| declared.contains_key(name)) {
             if let Err(error) = local.send(removal).await {
                 tracing::warn!(%error, "could not deregister a service of a removed discover block");
             }

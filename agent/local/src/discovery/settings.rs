@@ -81,7 +81,7 @@ pub enum DeclarationError {
 /// Parses the `discover` blocks. Each block is an object that maps names to settings.
 ///
 /// # Errors
-/// The first invalid setting, with the names of its block and key.
+/// A setting is invalid. The error describes the first such setting, and names its block and key.
 pub fn parse_discover_blocks(
     blocks: &[Value],
     plugins: &PluginDeclarations,
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_allow_list_differs_from_a_missing_one() {
+    fn an_empty_allow_list_is_distinguished_from_an_omitted_list() {
         let declared = parse_hcl_blocks(
             r#"discover "a" { plugin = "p" }
             discover "b" { plugin = "p" grace_period = "0s" allow { services = [] addresses = [] } token = "s3cret" }"#,
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_name_the_block_and_the_key() {
+    fn an_invalid_discover_block_is_rejected_with_the_block_name_and_key() {
         for (body, expected) in [
             ("intervall = 1", "unknown key intervall; valid keys are plugin, config"),
             ("interval = 30", r#"interval: 30 has no unit: write "30s""#),

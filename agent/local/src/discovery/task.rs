@@ -19,7 +19,7 @@ const LOAD_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
 
 /// The maximum number of rejected services whose reason is stored.
-const REJECTIONS_MAX: usize = 20;
+const REJECTION_REASONS_MAX: usize = 20;
 
 pub(super) struct Task {
     pub(super) discoverer: Arc<Discoverer>,
@@ -46,7 +46,7 @@ impl Task {
         };
         let mut swaps = slot.version_changes();
         if slot.active_version().is_none() {
-            // After a timeout, the run reports why the plugin is not loaded.
+            // Ignore a timeout, because the first run then reports why the plugin is not loaded.
             let _ = timeout(LOAD_TIMEOUT, swaps.changed()).await;
         }
         loop {
@@ -79,12 +79,13 @@ impl Task {
         let plan = self.discoverer.state().reconciler.process_results(now, policy, &token.0, &view, results);
         let mut rejections = self.apply(plan).await;
         let rejected = rejections.len();
-        rejections.truncate(REJECTIONS_MAX);
+        rejections.truncate(REJECTION_REASONS_MAX);
         let status = &mut self.discoverer.state().status;
         if status.error.is_some() {
             tracing::info!(discoverer = %policy.name, "discovery succeeded again");
         }
-        // Only the first run with rejections is logged, so that a misbehaving device cannot fill the log.
+        // Log a rejection only if the previous successful run had no rejections, so that a misbehaving device cannot
+        // fill the log.
         if let Some((id, reason)) = rejections.first().filter(|_| status.rejected == 0) {
             tracing::warn!(discoverer = %policy.name, ?id, %reason, rejected, "rejected a discovered service");
         }

@@ -1,9 +1,10 @@
 //! Stores checks so that a rollback to 0.7 fails closed.
 //!
-//! Version 0.7 would run a plugin check without its TLS settings, and erases unknown fields when it starts. Such a
-//! check is therefore stored in `checks/tls/`, which 0.7 ignores. Its file in `checks/` is a placeholder that is always
-//! critical, so that its service does not pass unchecked. The placeholder also decides whether the check still exists,
-//! because 0.7 removes or replaces only that file.
+//! lictor 0.7 does not support the TLS settings of plugin checks: it would run such a check without the settings, and
+//! it erases unknown fields at startup. A plugin check with TLS settings is therefore stored in `checks/tls/`, which
+//! 0.7 ignores. The check's file in `checks/` is a placeholder that is always critical, so that the service does not
+//! appear healthy without being checked. A check whose placeholder is gone counts as removed, because 0.7 removes or
+//! replaces only the placeholder.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -35,7 +36,8 @@ impl RecordStore {
         checks
     }
 
-    /// Stores a check. A definition is written before its placeholder, and removed after it.
+    /// Stores a check. The definition in `checks/tls/` is written before the placeholder is written, and is removed
+    /// only after the placeholder is gone.
     pub(super) fn store_check(&self, spec: &CheckSpec) -> io::Result<()> {
         if spec.plugin_tls.is_none() {
             write(&self.checks_directory(), &spec.id, spec, Durability::Synced)?;

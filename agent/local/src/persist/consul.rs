@@ -41,7 +41,8 @@ pub(super) fn parse_check_file(file: &[u8]) -> Option<Result<Record, String>> {
     Some(decoded.map(|spec| Record::Check(Box::new(spec))).map_err(|error| error.to_string()))
 }
 
-/// Converts a check without a definition, which stays critical. Consul stores maintenance mode this way.
+/// Converts a check that has no definition into a check that is always critical. Consul stores maintenance mode as a
+/// check without a definition.
 fn check_without_definition(check: &Map<String, Value>, token: &Value) -> Option<Record> {
     let string = |name: &str| check.get(name).and_then(Value::as_str).unwrap_or_default().to_owned();
     Some(Record::Check(Box::new(CheckSpec {

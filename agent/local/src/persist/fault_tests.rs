@@ -45,7 +45,7 @@ fn reading_a_damaged_file_never_returns_wrong_content() {
     );
     let mut outcomes = BTreeMap::<&str, usize>::new();
     for seed in (variable("SEED", 0)..).take(variable("SEEDS", 60) as usize) {
-        let damaged = damage(&intact, &mut SmallRng::seed_from_u64(seed));
+        let damaged = write_with_random_damage(&intact, &mut SmallRng::seed_from_u64(seed));
         let before = capture_directory_image(&persist);
         let findings = BTreeMap::from_iter(persist.verify());
         assert!(capture_directory_image(&persist) == before, "seed {seed}: verification wrote to a file");
@@ -69,7 +69,7 @@ fn reading_a_damaged_file_never_returns_wrong_content() {
 }
 
 #[test]
-fn a_ttl_state_file_copied_into_the_checks_directory_is_not_loaded_as_a_check() {
+fn a_ttl_state_file_is_not_loaded_as_a_check_even_if_it_is_in_the_checks_directory() {
     let directory = tempfile::tempdir().unwrap();
     let persist = RecordStore::new(directory.path());
     write_sample_files(&persist);
@@ -129,8 +129,9 @@ fn capture_directory_image(persist: &RecordStore) -> DirectoryImage {
     paths.map(|path| (path.clone(), fs::read(&path).unwrap(), path.metadata().unwrap().modified().unwrap())).collect()
 }
 
-/// Writes the image with faults in a few, many or all files. Returns the files that differ.
-fn damage(intact: &DirectoryImage, random: &mut SmallRng) -> BTreeSet<PathBuf> {
+/// Writes the files of `intact` to disk, with faults in a few, many or all of them. Returns the paths of the damaged
+/// files.
+fn write_with_random_damage(intact: &DirectoryImage, random: &mut SmallRng) -> BTreeSet<PathBuf> {
     let rate = *[0.05, 0.05, 0.1, 0.3, 1.0].choose(random).unwrap();
     let mut damaged = BTreeSet::new();
     for (path, original, modified) in intact {

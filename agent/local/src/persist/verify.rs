@@ -1,4 +1,4 @@
-//! Verifies the files of a stopped agent outside `raft/`, with the checks that the agent applies at startup. Writes
+//! Verifies a stopped agent's files, except those in `raft/`, in the same way as the agent does at startup. Writes
 //! nothing.
 
 use std::collections::BTreeSet;
@@ -14,7 +14,7 @@ use agent_runtime::mirrored::{self, COPY_EXTENSIONS, FileIntegrity};
 
 use super::{KeyedRecord, RecordStore, StoredTtl, list_files, read_record};
 
-/// The mirrored files at the top of the data directory.
+/// The mirrored files (files stored with a redundant copy) at the top level of the data directory.
 const MIRRORED_FILES: [&str; 2] = ["node-id", "acl-tokens.json"];
 
 /// The directories that hold mirrored files.
@@ -33,7 +33,7 @@ impl RecordStore {
         check(list_files(&self.checks_directory()), verify_record::<CheckSpec>);
         check(list_files(&self.tls_checks_directory()), verify_record::<CheckSpec>);
         check(list_files(&self.ttl_states_directory()), |path| match verify_record::<StoredTtl>(path) {
-            // TTL state files are not synced to disk, so a power cut is enough to lose such a file.
+            // Report only a warning: TTL state files are not synced to disk, so a power cut is enough to lose one.
             Finding::Damaged(_) => warning(
                 "the saved TTL check status is unreadable; the check uses its initial status until its next update",
             ),

@@ -33,8 +33,8 @@ struct Store {
 }
 
 struct Entry {
-    /// The digest of the check's definition. If another owner reuses the check ID, the digest keeps that owner from
-    /// seeing the earlier values.
+    /// The digest of the check's plugin and config, or of its script command. If another owner reuses the check ID with
+    /// a different definition, the digest keeps that owner from seeing the earlier values.
     definition: Digest,
     history: History,
 }
@@ -76,15 +76,15 @@ impl Histories {
     }
 
     /// The values that a check has measured with its current definition.
-    pub fn measurements_of(&self, spec: &CheckSpec) -> Measurements {
+    pub fn measurements_for_check(&self, spec: &CheckSpec) -> Measurements {
         match &spec.kind {
             CheckKind::Script { args } => self.lookup(&spec.id, script_digest(args)),
-            _ => CheckRunParameters::of(spec).map(|run| self.measurements_for(&run)).unwrap_or_default(),
+            _ => CheckRunParameters::of(spec).map(|run| self.measurements_for_plugin_run(&run)).unwrap_or_default(),
         }
     }
 
     /// The values that a plugin check has measured with its current plugin and config.
-    pub fn measurements_for(&self, run: &CheckRunParameters<'_>) -> Measurements {
+    pub fn measurements_for_plugin_run(&self, run: &CheckRunParameters<'_>) -> Measurements {
         self.lookup(run.check, definition_digest(run))
     }
 
@@ -121,7 +121,8 @@ fn definition_digest(run: &CheckRunParameters<'_>) -> Digest {
     Digest::of_chunks([run.plugin.as_bytes(), b"\0", run.config.as_bytes()])
 }
 
-/// The digest of a script check's command. It differs from that of any plugin check, whose plugin name is never empty.
+/// The digest of a script check's command. It never equals the digest of a plugin check, because a plugin's name is
+/// never empty.
 fn script_digest(args: &[String]) -> Digest {
     Digest::of_chunks(args.iter().flat_map(|arg| [b"\0".as_slice(), arg.as_bytes()]))
 }
@@ -155,9 +156,9 @@ mod tests {
     fn a_changed_check_definition_starts_with_an_empty_history() {
         let histories = Histories::default();
         histories.record(&sample_run("a", "old"), &metrics());
-        assert_eq!(histories.measurements_for(&sample_run("a", "new")), Measurements::default());
+        assert_eq!(histories.measurements_for_plugin_run(&sample_run("a", "new")), Measurements::default());
         histories.record(&sample_run("a", "new"), &metrics());
-        assert_eq!(histories.measurements_for(&sample_run("a", "new")).ages_seconds.len(), 1);
+        assert_eq!(histories.measurements_for_plugin_run(&sample_run("a", "new")).ages_seconds.len(), 1);
     }
 
     #[test]
@@ -168,10 +169,10 @@ mod tests {
         }
         histories.record(&sample_run("late", ""), &metrics());
         histories.record(&sample_run("0", ""), &metrics());
-        assert_eq!(histories.measurements_for(&sample_run("late", "")).series.len(), 0);
-        assert_eq!(histories.measurements_for(&sample_run("0", "")).series[1].values.len(), 2);
+        assert_eq!(histories.measurements_for_plugin_run(&sample_run("late", "")).series.len(), 0);
+        assert_eq!(histories.measurements_for_plugin_run(&sample_run("0", "")).series[1].values.len(), 2);
         histories.retain(|check| check != "0");
         histories.record(&sample_run("late", ""), &metrics());
-        assert_eq!(histories.measurements_for(&sample_run("late", "")).series.len(), 2);
+        assert_eq!(histories.measurements_for_plugin_run(&sample_run("late", "")).series.len(), 2);
     }
 }

@@ -53,8 +53,8 @@ struct CheckMetrics {
 /// The maximum number of series per check. Bounds the cardinality of a plugin whose labels never repeat.
 const SERIES_MAX: usize = 256;
 
-/// The maximum number of checks with stored series. A scrape evicts the series of removed checks; this limit bounds
-/// them if metrics are never scraped.
+/// The maximum number of checks with stored series. A scrape evicts the series of removed checks. If metrics are never
+/// scraped, this limit keeps those series from accumulating.
 const CHECKS_MAX: usize = 1024;
 
 impl ReportedMetrics {
@@ -98,7 +98,8 @@ impl ReportedMetrics {
 }
 
 impl MetricStore {
-    /// Returns the series of a check that just ran. If the store is full, evicts the least recently run check.
+    /// Returns the series of a check that just ran. If the store is full, evicts the check whose last run is the
+    /// oldest.
     fn series_mut(&mut self, check: &str) -> &mut BTreeMap<Series, (MetricKind, f64)> {
         if self.checks.len() >= CHECKS_MAX && !self.checks.contains_key(check) {
             let oldest = self.checks.iter().min_by_key(|(_, kept)| kept.run).map(|(check, _)| check.clone());
@@ -120,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn gauges_show_the_latest_value_and_counters_the_sum() {
+    fn a_gauge_keeps_the_latest_value_and_a_counter_accumulates_values() {
         let kept = ReportedMetrics::default();
         for value in [2.0, 5.0] {
             let metrics = vec![metric("depth", MetricKind::Gauge, value), metric("seen", MetricKind::Counter, value)];
@@ -134,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gauge_disappears_when_a_run_does_not_report_it() {
+    fn a_gauge_is_removed_if_the_latest_plugin_run_omits_it() {
         let kept = ReportedMetrics::default();
         let metrics = vec![metric("rtt", MetricKind::Gauge, 2.0), metric("sent", MetricKind::Counter, 3.0)];
         kept.record_run("ping", "router", metrics);

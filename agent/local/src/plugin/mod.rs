@@ -184,7 +184,7 @@ impl Plugins {
     pub async fn probe(&self, run: &CheckRunParameters<'_>) -> Outcome {
         let critical = |output| Outcome { status: Status::Critical, output };
         if let Some(slot) = self.slots().get(run.plugin) {
-            slot.wait_until_started(run.timeout.unwrap_or(slot.settings.limits.wall)).await;
+            slot.wait_for_first_load(run.timeout.unwrap_or(slot.settings.limits.wall)).await;
         }
         let (slot, serving) = match self.active_version(run.plugin) {
             Ok(found) => found,
@@ -231,9 +231,9 @@ impl Plugins {
         self.host.get().map_or(0, Host::memory_in_use)
     }
 
-    /// Returns a receiver for the number of runs that are waiting for memory. First waits until a plugin has been
-    /// loaded.
-    pub async fn watch_memory_delayed_runs(&self) -> watch::Receiver<usize> {
+    /// Waits until a plugin has been loaded, and then returns a receiver for the number of runs that are waiting for
+    /// memory.
+    pub async fn watch_runs_awaiting_memory(&self) -> watch::Receiver<usize> {
         let mut changes = self.changes();
         loop {
             if let Some(host) = self.host.get() {

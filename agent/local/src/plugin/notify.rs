@@ -12,8 +12,8 @@ use super::redaction::RunSecrets;
 use super::{LoadedVersion, PluginSlot, Plugins, RunError};
 
 impl LoadedVersion {
-    /// Validates the notifier's config, and then awaits `run`, a run of this version with that config. The error has no
-    /// secrets.
+    /// Validates the notifier's config, and then awaits `run`, which must run this plugin version with that config.
+    /// Secrets are removed from the returned error.
     async fn run_notifier<T>(
         &self,
         slot: &PluginSlot,

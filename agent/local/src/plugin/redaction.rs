@@ -1,4 +1,4 @@
-//! Removes the secrets that a plugin has received from the plugin's results and log lines.
+//! Redacts a plugin's results and log lines, to hide the secrets that the plugin has received.
 
 use std::sync::Arc;
 
@@ -6,8 +6,8 @@ use agent_core::secret::Redactor;
 use agent_wasm::Grants;
 
 tokio::task_local! {
-    /// The secrets of the plugin run on this task. A task-local value suffices, because a plugin logs from within its
-    /// run.
+    /// The secrets of the plugin that is running on this task. A task-local value suffices, because a plugin writes its
+    /// log lines on the task that runs it.
     static CURRENT_REDACTOR: Arc<Redactor>;
 }
 

@@ -27,10 +27,10 @@ const PLUGINS_MAX: usize = 256;
 /// The keys of a `plugin` block.
 pub const BLOCK_KEYS: &[&str] = &["path", "digest", "allow", "limits", "trials", "bundled", "usable_by"];
 
-/// The keys of its `limits` block.
+/// The keys of a plugin's `limits` block.
 pub const LIMIT_KEYS: &[&str] = &["memory", "cpu", "wall", "output", "files", "sockets"];
 
-/// The keys of its `allow` block.
+/// The keys of a plugin's `allow` block.
 pub const GRANT_KEYS: &[&str] = &[
     "network",
     "urls",
@@ -58,7 +58,7 @@ pub enum Origin {
     Published,
     /// The bundled plugin of the same name, even if another plugin is published under that name.
     Bundled,
-    /// A file that a site's hub has delivered to the cluster's store.
+    /// A file in the cluster's store, delivered by the hub that manages this datacenter.
     Hub {
         /// The digest of the version to run.
         digest: Digest,
@@ -94,7 +94,7 @@ pub struct PluginSettings {
 impl PluginSettings {
     /// Returns the rules for which callers may use the plugin.
     pub fn access_rules(&self, is_usable_by_hub: bool) -> PluginAccess {
-        // Ignore the `state` grant, because each check has its own saved state.
+        // The `state` grant does not count toward `has_grants`, because each check has its own saved state.
         let has_grants = self.grants.first_key_exceeding(&Grants { state: true, ..Grants::default() }).is_some();
         let tls_files = self.grants.tls_files.clone();
         PluginAccess { has_grants, usable_by: self.usable_by.clone(), is_usable_by_hub, tls_files }
@@ -135,7 +135,7 @@ pub enum SettingsError {
     /// A value has the wrong type or format.
     #[error(transparent)]
     Decode(#[from] DecodeError),
-    /// A bundled plugin has a second source.
+    /// The block sets `bundled = true` together with `path` or `digest`.
     #[error("bundled = true cannot be combined with path or digest")]
     BundledWithSource,
     /// The block names both a local and a published file.
@@ -283,8 +283,8 @@ fn parse_limits(block: &Value) -> Result<Limits, SettingsError> {
     Ok(limits)
 }
 
-/// Returns the fields of a block, or of a list with one block. The error for an unknown key shows the key with `prefix`
-/// and lists the valid keys.
+/// Returns the fields of `block`, which may be wrapped in a one-element list. The error for an unknown key prepends
+/// `prefix` to the key, and lists the valid keys.
 fn block_fields<'a>(
     block: &'a Value,
     known: &'static [&'static str],
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn parses_a_block_with_grants_and_limits() {
+    fn a_plugin_block_is_parsed_with_its_grants_and_limits() {
         let declared = parse_hcl_blocks(
             r#"plugin "redis" {
               path = "/etc/redis.wasm"
@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_name_the_plugin_and_key() {
+    fn an_invalid_plugin_block_is_rejected_with_a_specific_error() {
         for (block, expected) in [
             (r#"plugin "Redis" {}"#, r#"plugin "Redis": "Redis" is not a plugin name"#),
             (r#"plugin { path = "x" }"#, r#"plugin "path": "#),

@@ -60,7 +60,7 @@ pub struct PluginSlot {
     /// Signals a change of the active version.
     swaps: Arc<watch::Sender<()>>,
     state: watch::Sender<PluginRolloutState>,
-    /// Carries the operator's requests to retry a rejected version, with the flag `force`.
+    /// The channel for the operator's requests to retry a rejected version. The value is the request's `force` flag.
     retries: watch::Sender<bool>,
     /// Signals a change of the state of any plugin.
     changes: watch::Sender<()>,
@@ -132,8 +132,9 @@ impl PluginSlot {
         self.serving.load().is_none() && state.source_error.is_none() && state.refused.is_none()
     }
 
-    /// Waits up to `limit` while the first version is loading, so that a restart does not fail the plugin's checks.
-    pub(crate) async fn wait_until_started(&self, limit: Duration) {
+    /// Waits up to `limit` for the first version to load, so that the plugin's checks do not fail just because the
+    /// agent has restarted.
+    pub(crate) async fn wait_for_first_load(&self, limit: Duration) {
         if self.serving.load().is_some() {
             return;
         }
@@ -272,9 +273,9 @@ impl LoadedVersion {
         }
     }
 
-    /// Renders once with the grants of `slot`. `subject` names the template in log lines. The catalog reads are
-    /// returned even on failure. With `hides_values`, the error omits the plugin's own message, which may quote the
-    /// data.
+    /// Runs the renderer once with the grants of `slot`. `subject` names the template in log lines. Also returns the
+    /// list of the run's catalog reads, even if the run failed. If `hides_values` is set, the error omits the plugin's
+    /// own message, which may quote secret data.
     pub async fn render(
         &self,
         slot: &PluginSlot,

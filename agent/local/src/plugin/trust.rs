@@ -42,7 +42,7 @@ pub fn signature_text(signature: &Signature) -> String {
     STANDARD.encode(signature.bytes())
 }
 
-/// Parses a signature from its base64 key and its 64 base64-encoded bytes.
+/// Parses a signature from two base64 strings: the public key and the 64 signature bytes.
 ///
 /// # Errors
 /// The key or the signature is invalid.

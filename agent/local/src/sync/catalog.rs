@@ -32,7 +32,7 @@ use tracing::field::Empty;
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The maximum number of in-flight commands per batch. Large enough that many commands share one disk sync.
-const WRITES_MAX: usize = 32;
+const IN_FLIGHT_WRITES_MAX: usize = 32;
 
 /// The catalog of a server.
 pub struct RaftCatalog {
@@ -48,7 +48,7 @@ pub struct RaftCatalog {
     pub access: Arc<AccessControl>,
     /// This server's own node.
     pub node: String,
-    /// The RPC connections that reach the leader while this server's disk accepts no writes.
+    /// The RPC connection pool, used to reach the leader while this server cannot write to its disk.
     pub pool: Pool,
 }
 
@@ -87,7 +87,8 @@ impl RaftCatalog {
         if !self.access.settings.enabled {
             return Ok(None);
         }
-        // Catch up first: a lagging follower may lack a new token or the current owner of a record.
+        // Catch up with the leader first, because a lagging follower may not know about a new token or the current
+        // owner of a record.
         self.consensus.barrier(ReadMode::Lease).await.map_err(|_| WriteError::NoLeader)?;
         let mut found = self.access.resolve(&self.store, token).await;
         if found.is_err() && !token.is_empty() && token == self.access.settings.first_secret.0 {
@@ -104,9 +105,9 @@ impl RaftCatalog {
         Ok(decision.err().map(|missing| missing.to_string()))
     }
 
-    /// Waits until ACLs are bootstrapped, or for a timeout. In a new datacenter, the first sync can run before
-    /// `acl.tokens.initial_management` is created. Without this wait, the write would be rejected and not retried until
-    /// the next full sync.
+    /// Waits until ACLs are bootstrapped or a timeout expires. In a new datacenter, the first sync can run before the
+    /// `acl.tokens.initial_management` token is created. Without this wait, that sync's write would be rejected and not
+    /// retried until the next full sync.
     async fn wait_for_bootstrap(&self) {
         let mut changed = self.store.watch(&[Topic::documents(Collection::AclToken)]);
         let deadline = Instant::now() + BOOTSTRAP_TIMEOUT;
@@ -171,7 +172,7 @@ impl Catalog for RaftCatalog {
                 return tokio::select! {
                     biased;
                     records = Box::pin(leader.read(name, past, &token)) => records,
-                    _ = self.consensus.leadership_changed(&leadership) => Err(ReadError::NoLeader),
+                    _ = self.consensus.wait_for_leadership_change(&leadership) => Err(ReadError::NoLeader),
                 };
             }
             loop {
@@ -192,12 +193,13 @@ impl Catalog for RaftCatalog {
         self.store.read(|state| state.nodes.len())
     }
 
-    fn servers_changed<'a>(&'a self, seen: &'a mut u64) -> BoxFuture<'a, ()> {
+    fn wait_for_new_server<'a>(&'a self, seen: &'a mut u64) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             let mut leadership = self.consensus.leadership();
-            // A term has at most one leader, and a leader's term is never zero.
+            // The term identifies the leader, because a term has at most one leader. A leader's term is never zero, so
+            // a `seen` of zero matches no leader.
             while leadership.leader.is_none() || leadership.term == *seen {
-                leadership = self.consensus.leadership_changed(&leadership).await;
+                leadership = self.consensus.wait_for_leadership_change(&leadership).await;
             }
             *seen = leadership.term;
         })
@@ -212,7 +214,7 @@ pub(super) async fn write_all(
     reports: mpsc::Sender<Input>,
 ) {
     let mut results = vec![SyncResult::Failed("the catalog update was not completed".to_owned()); writes.len()];
-    let permits = Arc::new(Semaphore::new(WRITES_MAX));
+    let permits = Arc::new(Semaphore::new(IN_FLIGHT_WRITES_MAX));
     let mut running = JoinSet::new();
     for (place, (command, token)) in writes.into_iter().enumerate() {
         if place == 0 {
@@ -230,7 +232,7 @@ pub(super) async fn write_all(
             results[place] = result;
         }
     }
-    // The event loop may have stopped.
+    // Ignore a send error, because the event loop may have stopped.
     let _ = reports.send(Input::SyncDone { id, results }).await;
 }
 
@@ -262,7 +264,7 @@ fn format_check_ids(command: &Command) -> Option<String> {
 pub(super) async fn report_server_changes(catalog: Arc<dyn Catalog>, reports: mpsc::Sender<Input>) {
     let mut seen = 0;
     loop {
-        catalog.servers_changed(&mut seen).await;
+        catalog.wait_for_new_server(&mut seen).await;
         for input in [Input::ClusterSize(catalog.members()), Input::ServersChanged] {
             if reports.send(input).await.is_err() {
                 return;

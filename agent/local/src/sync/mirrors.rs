@@ -13,15 +13,15 @@ use agent_runtime::task::SpawnBoxed;
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 
-/// The maximum backoff after a failed catalog read. The backoff doubles from only [`READ_INTERVAL_MIN`], because an
-/// outage is often short: restarted servers elect a leader within seconds.
+/// The maximum backoff after a failed catalog read. The backoff starts low, at [`READ_INTERVAL_MIN`], and then doubles,
+/// because an outage is often short: restarted servers elect a leader within seconds.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(15);
 
 /// The minimum interval between reads of one node, which bounds the cost of a node that changes constantly.
 const READ_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
-/// The time added to a node's read interval per service and check, because each response contains all of the node's
-/// records.
+/// The extra interval between reads of a node, per service or check on that node. A node with more records is read less
+/// often, because each response contains all of the node's records.
 const READ_INTERVAL_PER_RECORD: Duration = Duration::from_millis(1);
 
 /// The tasks that watch the catalog, one per mirrored node. Dropping this value aborts the tasks.
@@ -69,7 +69,7 @@ pub(super) async fn watch_node_records(
         let read = tokio::select! {
             biased;
             // Start over, because the new servers' indexes may be unrelated to the previous servers' indexes.
-            () = catalog.servers_changed(&mut servers) => {
+            () = catalog.wait_for_new_server(&mut servers) => {
                 past = 0;
                 continue;
             }
@@ -92,7 +92,7 @@ pub(super) async fn watch_node_records(
         };
         tokio::select! {
             biased;
-            () = catalog.servers_changed(&mut servers) => past = 0,
+            () = catalog.wait_for_new_server(&mut servers) => past = 0,
             () = tokio::time::sleep(pause) => {}
         }
     }

@@ -53,7 +53,7 @@ impl RunningProbes {
             agent_core::trace!(check = %spec.id, "running a check");
             let outcome = probe_until_conclusive(&*prober, &spec).await;
             tracing::debug!(check = %spec.id, status = outcome.status.as_str(), "check finished");
-            // The event loop may have stopped.
+            // Ignore a send error, because the event loop may have stopped.
             let _ = reports.send(Input::ProbeDone { id: spec.id.clone(), run, outcome }).await;
         };
         self.handles.insert(run, self.tasks.spawn_boxed(task.instrument(span)));
@@ -66,7 +66,8 @@ impl RunningProbes {
     }
 }
 
-/// Retries a probe until its result reflects the target rather than resource exhaustion in the agent.
+/// Runs a probe, and retries it while its failure may be caused by resource exhaustion in the agent rather than by the
+/// target.
 async fn probe_until_conclusive(prober: &dyn Prober, spec: &CheckSpec) -> Outcome {
     loop {
         let is_failure = |outcome: &Outcome| outcome.status != Status::Passing;

@@ -55,7 +55,7 @@ impl Catalog for MemoryCatalog {
         self.state.borrow().nodes.len()
     }
 
-    fn servers_changed<'a>(&'a self, seen: &'a mut u64) -> BoxFuture<'a, ()> {
+    fn wait_for_new_server<'a>(&'a self, seen: &'a mut u64) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             let mut replaced = self.replaced.subscribe();
             let changed = replaced.wait_for(|count| *count + 1 != *seen).await.map(|count| *count + 1);
@@ -108,7 +108,7 @@ async fn wait_for_check_result(handle: &LocalHandle, wanted: (Status, &str)) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_check_turns_critical_and_runs_again_after_its_probe_panics() {
+async fn a_probe_panic_makes_the_check_critical_but_does_not_stop_later_probes() {
     let (handle, _task, catalog) = start_with_empty_catalog(None).await;
     assert_eq!(handle.send(add_web_service_input()).await, Ok(()));
     let defect = "could not run the check because of a bug in the agent; the service's health is unknown";
@@ -163,7 +163,7 @@ async fn a_registration_that_cannot_be_persisted_returns_an_error() {
 }
 
 #[tokio::test]
-async fn a_rejected_config_definition_fails_startup() {
+async fn startup_fails_if_a_definition_in_the_config_is_rejected() {
     let kind = CheckKind::Ttl { ttl_ms: 1000 };
     let orphan = CheckSpec { name: "orphan".into(), service_id: "nope".into(), ..CheckSpec::new("o", kind) };
     let config = Definitions { services: Vec::new(), checks: vec![orphan] };

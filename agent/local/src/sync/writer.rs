@@ -1,7 +1,7 @@
 //! Writes local state to disk in order, in a background task. A request completes once its records are written.
 //!
-//! A change that cannot be written still takes effect. The failure is reported as a disk shortage, and the write is
-//! retried until it succeeds.
+//! A change that cannot be written still takes effect. The failure is reported through `LocalHandle::disk_shortage`,
+//! and the write is retried until it succeeds.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -108,7 +108,7 @@ impl Job {
             error!("could not persist a service or check: {why}");
         }
         if let Some(answer) = self.answer {
-            // The caller may have stopped waiting.
+            // Ignore a send error, because the caller may have stopped waiting.
             let _ = answer.send(self.result.and(written.map_err(LocalError::NotPersisted)));
         }
     }

@@ -8,7 +8,7 @@ use agent_runtime::task::spawn_blocking;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-/// How long certificates are used before a new connection reads them again. An idle gateway reads nothing.
+/// How long loaded certificates are used before a new connection triggers a reload. An idle gateway never reloads them.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
 
 const FILE_BYTES_MAX: u64 = 1 << 20;
@@ -62,8 +62,8 @@ pub(super) async fn read_certificates(path: &str) -> Result<String, String> {
     run_blocking_read(move || read(&path)).await
 }
 
-/// Reads a private key, which must be inside `directory`. A config entry chooses the path, and must not be able to
-/// select the agent's own keys.
+/// Reads a private key, which must be inside `directory`. The path comes from a config entry, so this restriction keeps
+/// a config entry from selecting the agent's own keys.
 pub(super) async fn read_key(path: &str, directory: Option<&Path>) -> Result<String, String> {
     let (path, directory) = (PathBuf::from(path), directory.map(Path::to_owned));
     run_blocking_read(move || {
@@ -83,7 +83,7 @@ async fn run_blocking_read(read: impl FnOnce() -> Result<String, String> + Send 
 
 fn read(path: &Path) -> Result<String, String> {
     let metadata = fs::metadata(path).map_err(|error| read_error_message(path, &error))?;
-    // Files in /proc have no length, and reading some of them blocks.
+    // Reject empty files too: files in /proc report a length of 0, and reading some of them blocks.
     if !metadata.is_file() || !(1..=FILE_BYTES_MAX).contains(&metadata.len()) {
         return Err(format!("{} must be a regular file of 1 to {FILE_BYTES_MAX} bytes", path.display()));
     }

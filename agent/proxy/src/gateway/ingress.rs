@@ -166,7 +166,8 @@ impl Ingress {
 }
 
 impl Upstreams {
-    /// Retains only the clients for `backends`. The client for a wildcard backend starts with its first request.
+    /// Retains only the clients for `backends`. The client for a wildcard backend is not started until the first
+    /// request for that backend arrives.
     fn update<'a>(&self, backends: impl Iterator<Item = &'a Backend>) {
         let mut clients = self.clients.lock();
         let before = std::mem::take(&mut *clients);
@@ -221,7 +222,7 @@ impl CurrentListenerState {
         let Ok(settings) = context.settings().await else { return };
         let limit = settings.effective_inbound_settings(self.registered).max_connections;
         let Some(_slot) = self.connections.try_acquire_slot(limit) else {
-            // Clients outside the mesh must not be able to fill the log.
+            // Log at debug level, because clients outside the mesh must not be able to fill the log.
             return tracing::debug!(
                 gateway = context.service,
                 limit,

@@ -41,14 +41,15 @@ pub trait GatewaySource: Send + Sync {
     /// Watches the non-critical instances of a service that is outside the mesh.
     fn external_instances(&self, service: &str) -> BlockingQuery<Vec<Endpoint>>;
 
-    /// Watches the instances of such a service whose nodes have failed.
+    /// Watches a service that is outside the mesh, and returns its instances on failed nodes.
     fn failed_external_instances(&self, service: &str) -> BlockingQuery<Vec<Endpoint>>;
 
-    /// Watches a leaf certificate that is newly signed, so that it has the gateway's current DNS names.
+    /// Watches the gateway's leaf certificate. The certificate is newly signed, so that it has the gateway's current
+    /// DNS names.
     fn listener_certificate(&self, gateway: &str) -> BlockingQuery<LeafCertificate>;
 
-    /// Whether the linked `service` is forbidden from using this port on the agent's host as its address.
-    fn is_port_closed(&self, service: &str, port: u16) -> bool;
+    /// Whether `port` on the agent's own host is forbidden as a destination for traffic to the linked `service`.
+    fn is_local_port_forbidden(&self, service: &str, port: u16) -> bool;
 
     /// Watches the agent's load shedding level; `None` if the agent has no memory limit.
     fn shedding_level(&self) -> Option<watch::Receiver<Level>>;
@@ -73,11 +74,12 @@ impl GatewaySpec {
     /// Reads a registered service; `None` if it is not a gateway.
     ///
     /// # Errors
-    /// The gateway cannot listen as its registration says.
+    /// The registration has an invalid or unsupported setting for the gateway's address or port.
     pub fn new(service: &Service) -> Option<Result<GatewaySpec, String>> {
         gateway::KINDS.contains(&service.kind.as_str()).then(|| {
             let config = Value::Object(Proxy::from_json(&service.proxy_json).config.unwrap_or_default());
-            // Ignoring this setting would open a port on an address that the operator has excluded.
+            // Reject this unsupported setting, because ignoring it would open a port on an address that the operator
+            // has excluded.
             if config["envoy_gateway_no_default_bind"] == true || config["envoy_gateway_no_default_bind"] == "true" {
                 return Err("envoy_gateway_no_default_bind is not supported: set proxy.config.bind_address".to_owned());
             }
@@ -148,8 +150,8 @@ impl Gateway {
         loop {
             let snapshot = match query.next().await {
                 Ok(response) => response.value,
-                // Stop serving on a denial. Keeping the cached configuration, as during an outage, would ignore every
-                // later change.
+                // Stop serving if the query is denied. If the gateway kept its cached configuration, as it does during
+                // an outage, it would miss every later change.
                 Err(error) if error.rejection().is_some_and(Rejection::is_denial) => {
                     tracing::warn!(
                         gateway = name,

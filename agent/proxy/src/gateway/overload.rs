@@ -11,8 +11,8 @@ use super::GatewaySource;
 use crate::counter::{ConcurrencyCounter, Slot};
 use crate::http::WarningRateLimiter;
 
-/// The estimated buffer space that a connection or request can fill with no input from its client. An unread response
-/// is one example.
+/// The estimated buffer space that a connection or request can fill even if its client sends nothing. For example, a
+/// response fills buffers when the client does not read it.
 const BUFFER_ALLOWANCE_BYTES: u64 = 256 << 10;
 
 /// The connection and request limits that all ingress and API gateways of an agent share.
@@ -77,7 +77,8 @@ impl OverloadGuard {
         self.admit(&self.capacity.requests)
     }
 
-    /// Wraps a client's stream so that its input counts toward the agent's next memory measurement.
+    /// Wraps a client's stream to report every read to the agent, so that heavy input makes the agent measure its
+    /// memory usage sooner.
     pub fn with_input_accounting(&self, stream: Box<dyn Stream>) -> Box<dyn Stream> {
         if self.level.is_none() {
             return stream;

@@ -1,5 +1,5 @@
-//! Terminating gateways: accepts mesh connections in the name of each linked service, checks that service's intentions,
-//! and forwards to its instances outside the mesh.
+//! A terminating gateway accepts mesh connections on behalf of each linked service, checks that service's intentions,
+//! and forwards the traffic to the service's instances outside the mesh.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -26,7 +26,7 @@ use super::{Gateway, Snapshots};
 use crate::http::Connect;
 use crate::inbound::{InboundProxy, probe_idle_callers};
 use crate::listener::{self, Caller, DRAIN_TIMEOUT, Shutdown, ShutdownGuard};
-use crate::node_failure::NodeFailure;
+use crate::node_failure::NodeFailureSignal;
 use crate::source::{latest_value, next_value};
 use crate::{Context, Endpoint, HANDSHAKE_TIMEOUT};
 
@@ -48,7 +48,7 @@ pub(super) async fn run(gateway: &Arc<Gateway>, mut snapshots: Snapshots) {
         drop((guard, loaded));
     };
     let served = async {
-        // A TCP health check must not pass before the gateway knows its services.
+        // Listen only once the gateway knows its services, so that a TCP health check does not pass too early.
         if is_loaded.clone().changed().await.is_ok() {
             let opened = |address: &str, listener: &dyn Listener| {
                 probe_idle_callers(listener);
@@ -76,18 +76,18 @@ struct LinkedService {
     _guard: ShutdownGuard,
 }
 
-/// The running proxy of a linked service. The proxy outlives changes to the link, so that draining connections use the
-/// new TLS settings too.
+/// The running proxy of a linked service. The proxy is reused when the link's settings change, so that draining
+/// connections also use the new TLS settings.
 struct RunningProxy {
     target: Arc<Target>,
     instances: watch::Receiver<Option<Instances>>,
     _task: JoinSet<()>,
 }
 
-/// An instance of a linked service. It outlives changes to the other instances.
+/// An instance of a linked service. This value is kept when other instances of the service change.
 struct ExternalInstance {
     endpoint: Endpoint,
-    node_failure: NodeFailure,
+    node_failure: NodeFailureSignal,
 }
 
 type Instances = Arc<[Arc<ExternalInstance>]>;
@@ -100,7 +100,8 @@ struct Target {
 }
 
 impl Target {
-    /// Replaces the proxy's connection pool. Also replaces the service that it connects to, if `replacement` is set.
+    /// Replaces the proxy's connection pool. If `replacement` is set, it becomes the service that the proxy connects
+    /// to.
     fn reset_connection_pool(&self, replacement: Option<Arc<dyn Connect>>) {
         let mut service = self.service.lock();
         if let Some(replacement) = replacement {
@@ -130,8 +131,8 @@ impl Services {
         }
     }
 
-    /// Returns the proxy for a TLS server name. Proxies of version 0.6 send no server name, which is unambiguous if
-    /// only one service is linked.
+    /// Returns the proxy for a TLS server name. Proxies of version 0.6 send no server name, so a connection without one
+    /// is accepted if exactly one service is linked.
     fn find(&self, server_name: Option<&str>) -> Option<(Arc<InboundProxy>, Shutdown)> {
         let linked = self.linked.lock();
         let service = match server_name {
@@ -143,7 +144,7 @@ impl Services {
     }
 
     async fn serve(self: Arc<Self>, stream: Box<dyn Stream>, caller: Caller) {
-        // Health checks connect without sending anything, so a failure here is not logged.
+        // Do not log a failure to read the `ClientHello`, because health checks connect without sending anything.
         let hello = timeout(HANDSHAKE_TIMEOUT, LazyConfigAcceptor::new(Acceptor::default(), stream));
         let Ok(Ok(start)) = Box::pin(hello).await else { return };
         let server_name = start.client_hello().server_name().map(str::to_ascii_lowercase);
@@ -217,13 +218,14 @@ async fn publish_instances(
         }
         let instance = |endpoint: &Endpoint| {
             let known = before.as_ref().and_then(|before| before.iter().find(|known| known.endpoint == *endpoint));
-            let new =
-                || Arc::new(ExternalInstance { endpoint: endpoint.clone(), node_failure: NodeFailure::default() });
+            let new = || {
+                Arc::new(ExternalInstance { endpoint: endpoint.clone(), node_failure: NodeFailureSignal::default() })
+            };
             known.map_or_else(new, Arc::clone)
         };
         tx.send_replace(Some(endpoints.iter().map(instance).collect()));
         let Some(before) = before else { continue };
-        // Pooled connections may lead to an instance that is gone.
+        // Reset the pool, because pooled connections may lead to an instance that is gone.
         target.reset_connection_pool(None);
         for unlisted in before.iter().filter(|known| !endpoints.contains(&known.endpoint)) {
             unlisted.node_failure.watch(gateway.source.failed_external_instances(&service), &unlisted.endpoint);
@@ -257,7 +259,7 @@ impl Connect for ExternalService {
             let (earlier, later) = instances.split_at(first);
             let mut failure = "the service has no healthy instance".to_owned();
             for instance in later.iter().chain(earlier).take(INSTANCE_ATTEMPTS_MAX) {
-                match instance.node_failure.unless_failed(self.open(&instance.endpoint, timeout)).await {
+                match instance.node_failure.run_unless_node_fails(self.open(&instance.endpoint, timeout)).await {
                     Ok(stream) => return Ok(instance.node_failure.guard(stream)),
                     Err(error) => failure = error,
                 }
@@ -271,7 +273,7 @@ impl Connect for ExternalService {
 impl ExternalService {
     async fn open(&self, instance: &Endpoint, limit: Duration) -> Result<Box<dyn Stream>, String> {
         let tls = if self.link.ca_file.is_empty() { None } else { Some(self.tls_config().await?) };
-        let is_closed = self.gateway.source.is_port_closed(&self.link.service, instance.port);
+        let is_closed = self.gateway.source.is_local_port_forbidden(&self.link.service, instance.port);
         let stream =
             connect_unless_local_port_closed(&self.gateway.host.env, (&instance.host, instance.port), is_closed, limit)
                 .await?;

@@ -1,7 +1,7 @@
 //! Limits what an HTTP/1 connection buffers for a reader that is slow or has stalled.
 //!
-//! hyper has one limit for message heads and for its buffers. With room for a large head, each stalled body would fill
-//! several buffers of that size, and 200 visitors would exceed the memory of a small device.
+//! hyper uses a single size limit both for message heads and for its buffers. Because that limit must allow a large
+//! head, each stalled body would fill several large buffers, and 200 clients would exceed the memory of a small device.
 
 use std::io;
 use std::pin::Pin;
@@ -13,14 +13,16 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, ReadBuf};
 use tokio::time::Instant;
 
-/// The largest read of a slow connection. hyper doubles its buffer of 8 KiB whenever a read fills it.
+/// The maximum size of one read on a slow connection. It is just below 8 KiB, because hyper doubles its 8 KiB buffer
+/// whenever a read fills it.
 const SLOW_READ_BYTES_MAX: u64 = 8_000;
 
-/// A connection is fast while it reads this much in each round. Socket buffers alone absorb less.
-const FAST_ROUND_BYTES: usize = 8 << 20;
-const ROUND_DURATION: Duration = Duration::from_secs(2);
+/// A connection counts as fast while it reads at least this many bytes per `THROUGHPUT_WINDOW`. The threshold is higher
+/// than the amount that socket buffers alone can absorb.
+const FAST_WINDOW_BYTES_MIN: usize = 8 << 20;
+const THROUGHPUT_WINDOW: Duration = Duration::from_secs(2);
 
-/// Keeps the reads of a connection small, unless it is so fast that large reads save CPU time.
+/// Keeps the reads of a connection small, unless the connection is so fast that large reads save CPU time.
 pub(super) struct ReadLimit {
     is_fast: bool,
     round_start: Instant,
@@ -46,15 +48,15 @@ impl ReadLimit {
 
     fn record_read(&mut self, bytes: usize, now: Instant) {
         self.round_bytes += bytes;
-        let is_in_time = now - self.round_start <= ROUND_DURATION;
-        if !is_in_time || self.round_bytes >= FAST_ROUND_BYTES {
+        let is_in_time = now - self.round_start <= THROUGHPUT_WINDOW;
+        if !is_in_time || self.round_bytes >= FAST_WINDOW_BYTES_MIN {
             *self = ReadLimit { is_fast: is_in_time, round_start: now, round_bytes: 0 };
         }
     }
 }
 
-/// Whether a connection's last write or flush was blocked. The body that it sends is not read during that time. The body
-/// and the connection must be polled by the same task.
+/// Whether a connection's last write or flush was blocked. While the connection is blocked, the body being sent is not
+/// read from its source. The body and the connection must be polled by the same task.
 #[derive(Clone, Default)]
 pub(super) struct Backpressure(Arc<AtomicBool>);
 
@@ -114,13 +116,13 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_stalled_download_buffers_little_and_can_continue() {
+    async fn a_stalled_download_uses_little_buffer_space_and_can_resume() {
         let ((mut client, server), (_guard, shutdown)) = (duplex(1_000), Shutdown::channel());
         let service = Arc::<EndlessDownload>::default();
         tokio::spawn(serve(Box::new(server), Caller::default(), service.clone(), shutdown));
         client.write_all(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n").await.unwrap();
         client.read_exact(&mut vec![0; 500_000]).await.unwrap();
-        // The paused clock advances once every task is blocked.
+        // This sleep ends only when every task is blocked, because the paused clock does not advance before then.
         sleep(Duration::from_secs(1)).await;
 
         let buffered = service.0.load(Ordering::Relaxed) - 500_000 - SERVICE_BUFFER_BYTES;
@@ -129,9 +131,9 @@ mod tests {
     }
 
     #[test]
-    fn reads_are_large_only_while_a_connection_is_fast() {
+    fn large_reads_are_allowed_only_while_a_connection_is_fast() {
         let (mut limit, start) = (ReadLimit::new(), Instant::now());
-        let reads = [(FAST_ROUND_BYTES - 1, 0), (1, 0), (1, 1), (FAST_ROUND_BYTES, 3)];
+        let reads = [(FAST_WINDOW_BYTES_MIN - 1, 0), (1, 0), (1, 1), (FAST_WINDOW_BYTES_MIN, 3)];
         let is_fast = reads.map(|(bytes, seconds)| {
             limit.record_read(bytes, start + Duration::from_secs(seconds));
             limit.is_fast

@@ -39,7 +39,7 @@ impl Body {
         Body { source, delay: None, backpressure: None, deadline: None, held: Vec::new(), removed_trailers: Vec::new() }
     }
 
-    /// Wraps the body of an HTTP/2 request, whose stream stays open for a moment if the body is dropped early.
+    /// Wraps the body of an HTTP/2 request. If the body is dropped early, the request's stream stays open for a moment.
     pub(super) fn from_http2_upload(incoming: Incoming) -> Body {
         Body::new(Source::Upload(Upload(Some(incoming))))
     }
@@ -72,8 +72,8 @@ impl Body {
     }
 }
 
-/// Removes the `removed`, identity and forwarding headers from a trailer frame, because some servers merge trailers
-/// into the headers. Returns `None` if no trailer remains, which ends the body.
+/// Removes the identity headers, the forwarding headers and the names in `removed` from a trailer frame, because some
+/// servers merge trailers into the headers. Returns `None` if no trailer remains, which ends the body.
 fn filter_trailers(mut frame: Frame<Bytes>, removed: &[String]) -> Option<Frame<Bytes>> {
     let Some(trailers) = frame.trailers_mut() else { return Some(frame) };
     for name in removed.iter().map(String::as_str).chain(IDENTITY_HEADERS).chain(FORWARDING_HEADERS) {
@@ -151,7 +151,7 @@ impl hyper::body::Body for Body {
             Source::Empty | Source::Upload(Upload(None)) => SizeHint::with_exact(0),
             Source::Bytes(bytes) => SizeHint::with_exact(bytes.len() as u64),
             Source::Incoming(incoming) | Source::Upload(Upload(Some(incoming))) => incoming.size_hint(),
-            // The `Content-Length` header of the request applies.
+            // No size hint is needed, because the request's `Content-Length` header applies.
             Source::Replay(_) => SizeHint::default(),
         }
     }

@@ -1,4 +1,5 @@
-//! The stream of an HTTP/1 client: tells a half-close from a departure, and closes without destroying a response.
+//! The stream of an HTTP/1 client. It distinguishes a half-close from a client that has disconnected, and it closes in
+//! a way that lets the client read the last response.
 
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
@@ -16,17 +17,17 @@ use tokio::time::{Instant, sleep, timeout};
 use super::backpressure::{Backpressure, ReadLimit};
 use crate::BUFFER_BYTES;
 
-/// A client that closes its sending side this soon after its request is probably waiting for the response. A client
-/// that closes later has probably given up. TCP shows no difference until something is sent.
+/// A client that closes its sending side within this time after its request is probably waiting for the response. A
+/// client that closes later has probably given up. In TCP, the two cases look the same until the proxy sends data.
 const HALF_CLOSE_WINDOW: Duration = Duration::from_secs(2);
 
 /// How long a response may stall if the client closed its sending side within [`HALF_CLOSE_WINDOW`].
-const STALL_LIMIT_AFTER_PROMPT_CLOSE: Duration = Duration::from_secs(15);
+const STALL_TIMEOUT_AFTER_EARLY_CLOSE: Duration = Duration::from_secs(15);
 
 /// How long a response may stall if the client closed its sending side later.
-const STALL_LIMIT_AFTER_LATE_CLOSE: Duration = Duration::from_secs(1);
+const STALL_TIMEOUT_AFTER_LATE_CLOSE: Duration = Duration::from_secs(1);
 
-/// How long the rest of a rejected request is discarded, in total and without any input.
+/// The total timeout and the idle timeout for discarding the rest of a rejected request.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(60);
 const DISCARD_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -37,7 +38,7 @@ pub(super) struct ClientStream(Arc<Mutex<State>>);
 struct State {
     stream: Box<dyn Stream>,
     scanner: FramingScanner,
-    /// A byte that was read in search of the end of the stream.
+    /// A byte that was read ahead while checking for the end of the stream.
     lookahead: Option<u8>,
     last_read: Instant,
     /// Whether anything was written since this flag was last cleared.
@@ -58,7 +59,7 @@ impl ClientStream {
         self.0.lock().backpressure.clone()
     }
 
-    /// Whether request number `request` or an earlier request has both length headers.
+    /// Whether request number `request` or an earlier request has both `Content-Length` and `Transfer-Encoding`.
     pub fn is_ambiguous(&self, request: u64) -> bool {
         self.0.lock().scanner.is_ambiguous(request)
     }
@@ -72,14 +73,15 @@ impl ClientStream {
     /// Poll this future after the future that reads the stream, in the same task.
     pub async fn until_abandoned(&self) {
         let ended = poll_fn(|cx| self.0.lock().poll_end_of_input(cx)).await;
-        // Many TLS clients close their sending side without a `close_notify` alert.
+        // Treat `UnexpectedEof` as a half-close, because many TLS clients close their sending side without a
+        // `close_notify` alert.
         if ended.is_err_and(|error| error.kind() != io::ErrorKind::UnexpectedEof) {
             return;
         }
         let is_prompt = self.0.lock().last_read.elapsed() <= HALF_CLOSE_WINDOW;
         self.0.lock().has_written = false;
         loop {
-            sleep(if is_prompt { STALL_LIMIT_AFTER_PROMPT_CLOSE } else { STALL_LIMIT_AFTER_LATE_CLOSE }).await;
+            sleep(if is_prompt { STALL_TIMEOUT_AFTER_EARLY_CLOSE } else { STALL_TIMEOUT_AFTER_LATE_CLOSE }).await;
             if !std::mem::take(&mut self.0.lock().has_written) {
                 return;
             }
@@ -93,12 +95,12 @@ impl ClientStream {
             return;
         }
         let discarded = async {
-            // If the connection is broken, the first read fails too.
+            // Ignore a shutdown error: if the connection is broken, the first read below fails too.
             let _ = self.shutdown().await;
             let mut buffer = vec![0; BUFFER_BYTES];
             while let Ok(Ok(1..)) = timeout(DISCARD_IDLE_TIMEOUT, self.read(&mut buffer)).await {}
         };
-        // After the timeout, the client has had enough time to read the response.
+        // Ignore the timeout: by then, the client has had enough time to read the response.
         let _ = timeout(DISCARD_TIMEOUT, discarded).await;
     }
 }
@@ -106,14 +108,16 @@ impl ClientStream {
 impl State {
     /// Polls for the end of the stream after a complete request.
     fn poll_end_of_input(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // In both cases, the stream's reader has more to read, and its progress polls this task again.
+        // Return `Pending` without registering a waker. If either condition holds, the stream's reader has more to
+        // read, and this task is polled again when the reader makes progress.
         if self.lookahead.is_some() || self.scanner.is_inside_request() {
             return Poll::Pending;
         }
         let mut byte = [0];
         let mut buffer = ReadBuf::new(&mut byte);
         let read = ready!(Pin::new(&mut self.stream).poll_read(cx, &mut buffer));
-        // The stream's reader may be waiting for the event that this read has consumed.
+        // Wake the task, because the stream's reader may be waiting for the readiness event that this read has
+        // consumed.
         cx.waker().wake_by_ref();
         self.lookahead = buffer.filled().first().copied();
         if self.lookahead.is_some() { Poll::Pending } else { Poll::Ready(read) }

@@ -1,6 +1,7 @@
 //! Enforces one connection limit across all pools that lead to the same service.
 //!
-//! A service has several pools if clients need private connections, and while a replaced pool finishes its requests.
+//! A service can have several pools: some clients need private connections, and a replaced pool remains until its
+//! requests finish.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -21,12 +22,12 @@ const RECLAIM_INTERVAL: Duration = Duration::from_millis(100);
 /// Counts the connections of a group of pools, and queues the requests that wait for one.
 #[derive(Default)]
 pub(super) struct ConnectionLimiter {
-    /// The open connections. An HTTP/1.1 connection counts until it is closed, and an HTTP/2 connection until it accepts
-    /// no more requests.
+    /// The open connections. An HTTP/1.1 connection counts until it is closed, and an HTTP/2 connection until it
+    /// accepts no more requests.
     pub open: Arc<ConcurrencyCounter>,
     /// The requests that wait for a connection.
     pub queued: Arc<ConcurrencyCounter>,
-    /// A lock that serves those requests in the order of their arrival.
+    /// A lock that ensures that queued requests are served in arrival order.
     turn: tokio::sync::Mutex<()>,
     pools: Mutex<Vec<Weak<Mutex<Connections>>>>,
 }
@@ -38,7 +39,7 @@ impl ConnectionLimiter {
         pools.push(Arc::downgrade(pool));
     }
 
-    /// Waits for `available` after all earlier requests have been served.
+    /// Waits until all earlier requests in the queue have been served, and then awaits `available`.
     pub async fn wait_in_queue<T>(&self, available: impl Future<Output = T>) -> Result<T, &'static str> {
         let queued = self.queued.try_acquire_slot(Some(QUEUED_REQUESTS_MAX));
         let _queued = queued.ok_or("too many requests are waiting for a free connection")?;
@@ -49,7 +50,7 @@ impl ConnectionLimiter {
         timeout(QUEUE_TIMEOUT, served).await.map_err(|_| "timed out waiting for a free connection")
     }
 
-    /// Waits until fewer than `limit` connections are open, and closes unused connections to get there.
+    /// Waits until fewer than `limit` connections are open, and closes unused connections to free a slot.
     pub async fn make_room(&self, limit: usize) -> Slot {
         loop {
             if let Some(slot) = self.open.try_acquire_slot(Some(limit)) {

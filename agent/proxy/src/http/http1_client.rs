@@ -1,4 +1,5 @@
-//! One HTTP/1 connection to a service or its proxy, which may answer early or with a malformed head.
+//! One HTTP/1 connection to a service or its proxy. The other side may respond before the request is complete, or send
+//! a malformed response head.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -47,7 +48,8 @@ pub(super) async fn open_http1(stream: Box<dyn Stream>) -> hyper::Result<Http1Se
         has_input_ended: false,
     };
     let mut builder = http1::Builder::new();
-    // Title case applies only to names without a spelling: those from HTTP/2, and those that the proxy adds.
+    // Title case applies only to header names whose original case is unknown: names from HTTP/2, and names that the
+    // proxy adds.
     builder.max_buf_size(HEAD_BYTES_MAX).preserve_header_case(true).title_case_headers(true);
     let (sender, connection) = builder.handshake(TokioIo::new(stream)).await?;
     tokio::spawn(connection.with_upgrades());
@@ -82,7 +84,8 @@ impl Http1Sender {
     }
 }
 
-/// Leaves the body unread until the service asks for it. The first read sends `100 Continue` to the proxy's own client.
+/// Leaves the request body unread until the service responds with `100 Continue`. When the body is then read for the
+/// first time, the proxy sends `100 Continue` to its own client.
 fn delay_body_until_continue(request: &mut Request<Body>) {
     let asked = Arc::new(Notify::new());
     let notifier = Arc::clone(&asked);
@@ -92,7 +95,7 @@ fn delay_body_until_continue(request: &mut Request<Body>) {
         }
     });
     request.body_mut().delay_until(async move {
-        // The body is sent after the timeout too.
+        // Send the body even if `100 Continue` does not arrive in time.
         let _ = timeout(CONTINUE_TIMEOUT, asked.notified()).await;
     });
 }
@@ -111,8 +114,9 @@ struct ServiceStream {
 }
 
 impl ServiceStream {
-    /// Replaces the error of a write to a closed connection with `success`, until the input has ended too. A service
-    /// that rejects an upload may close at once, and the error would hide its response.
+    /// If a write fails because the service has closed the connection, returns the value from `success` instead of the
+    /// error. A service that rejects an upload may close at once, and the write error would hide the service's
+    /// response. Once reading from the service has ended too, write errors are returned unchanged.
     fn ignore_early_close<T>(&self, result: io::Result<T>, success: impl FnOnce() -> T) -> io::Result<T> {
         use io::ErrorKind::{BrokenPipe, ConnectionReset};
         match result {

@@ -69,7 +69,8 @@ pub(crate) fn with_connection_close(mut response: Response<Body>) -> Response<Bo
     response
 }
 
-/// Removes a header in every spelling. CGI and WSGI servers read an underscore in a name as a hyphen.
+/// Removes a header, including variants of its name with underscores in place of hyphens, because CGI and WSGI servers
+/// read an underscore in a name as a hyphen.
 pub(crate) fn remove_header(headers: &mut HeaderMap, name: &str) {
     let fold = |byte: u8| if byte == b'_' { b'-' } else { byte };
     let is_same = |sent: &&HeaderName| sent.as_str().bytes().map(fold).eq(name.bytes().map(fold));
@@ -123,8 +124,8 @@ fn set_path(head: &mut Parts, path: &str) -> bool {
     uri.map(|uri| head.uri = uri).is_some()
 }
 
-/// Normalizes the path and the headers, so that the rules and the service see the same request. Returns the response
-/// if the request is rejected.
+/// Normalizes the path and the headers, so that the proxy's rules and the service see the same request. If the request
+/// is rejected, returns the response to send to the client.
 pub(crate) fn normalize(head: &mut Parts, normalization: Normalization) -> Option<Response<Body>> {
     let bad_request = |why: &str| Some(text_response(StatusCode::BAD_REQUEST, why));
     let mut dropped = Vec::new();
@@ -177,7 +178,7 @@ pub(super) fn sanitize_request_head(head: &mut Parts) -> Result<(), &'static str
         return Err("the request target must be a path");
     }
     let host = take_host(head)?;
-    // After an upgrade to HTTP/2, the proxy would not see the following requests.
+    // Do not allow an upgrade to HTTP/2 (`h2c`), because the proxy would not see the requests that follow it.
     let is_allowed =
         |protocol: &&HeaderValue| protocol.to_str().is_ok_and(|names| !names.to_ascii_lowercase().contains("h2c"));
     let upgrade = head.headers.get(UPGRADE).filter(is_allowed).cloned();
@@ -200,7 +201,7 @@ pub(super) fn sanitize_request_head(head: &mut Parts) -> Result<(), &'static str
     Ok(())
 }
 
-/// Removes the headers of the upstream connection from a response.
+/// Removes the hop-by-hop headers from a response, because they apply only to the upstream connection.
 pub(super) fn sanitize_response_head<B>(response: &mut Response<B>) -> Result<(), &'static str> {
     let is_switching = response.status() == StatusCode::SWITCHING_PROTOCOLS;
     *response.version_mut() = Version::HTTP_11;

@@ -39,8 +39,8 @@ const HEAD_BYTES_MAX: usize = 64 << 10;
 /// The maximum number of bytes that one HTTP/2 stream buffers in each direction.
 const STREAM_WINDOW_BYTES: u32 = 256 << 10;
 
-/// The flow control window of an HTTP/2 connection. It covers the windows of all streams of a pooled connection, so
-/// that slow readers cannot stall the other streams.
+/// The flow control window of an HTTP/2 connection. It is larger than the combined windows of all streams on a pooled
+/// connection, so that streams with slow readers cannot stall the other streams.
 const CONNECTION_WINDOW_BYTES: u32 = STREAM_WINDOW_BYTES * (STREAMS_PER_CONNECTION as u32 + 28);
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;

@@ -18,15 +18,16 @@ use crate::HANDSHAKE_TIMEOUT;
 type Connection = http2::Connection<TokioIo<Box<dyn Stream>>, Body, NotifyingExecutor>;
 
 /// An HTTP/2 connection. It closes when this value is dropped and the last response is complete.
-pub(super) struct Multiplexed {
+pub(super) struct Http2Connection {
     pub sender: http2::SendRequest<Body>,
     connection: Weak<Mutex<Connection>>,
 }
 
-impl Multiplexed {
-    /// Starts a connection on `stream`, and waits for the server's limit. A request beyond that limit would wait for
-    /// another request to end, which may be an endless stream.
-    pub async fn open(stream: Box<dyn Stream>) -> Result<Multiplexed, String> {
+impl Http2Connection {
+    /// Starts a connection on `stream`, and waits until the server announces its limit on concurrent streams. A request
+    /// beyond that limit would have to wait for another request to end, and that other request may be an endless
+    /// stream.
+    pub async fn open(stream: Box<dyn Stream>) -> Result<Http2Connection, String> {
         let executor = NotifyingExecutor::default();
         let mut builder = http2::Builder::new(executor.clone());
         builder
@@ -37,7 +38,7 @@ impl Multiplexed {
             .max_header_list_size(HEAD_BYTES_MAX as u32);
         let (sender, connection) = builder.handshake(TokioIo::new(stream)).await.map_err(|error| error.to_string())?;
         let connection = Arc::new(Mutex::new(connection));
-        let opened = Multiplexed { sender, connection: Arc::downgrade(&connection) };
+        let opened = Http2Connection { sender, connection: Arc::downgrade(&connection) };
         executor.execute(async move { poll_fn(move |cx| Pin::new(&mut *connection.lock()).poll(cx)).await });
         let ready = timeout(HANDSHAKE_TIMEOUT, opened.until_server_accepts_requests(&executor.0)).await;
         ready.map_err(|_| "the HTTP/2 handshake timed out")??;
@@ -64,7 +65,8 @@ impl Multiplexed {
     }
 }
 
-/// Runs the tasks of a connection, and signals each of their steps. hyper has no event for the server's settings.
+/// Runs the tasks of a connection, and sends a notification each time a task is polled. This is needed because hyper
+/// does not report when the server's settings arrive.
 #[derive(Clone, Default)]
 struct NotifyingExecutor(Arc<Notify>);
 

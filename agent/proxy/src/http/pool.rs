@@ -19,7 +19,7 @@ use tokio_util::io::InspectReader;
 use super::connection_limit::ConnectionLimiter;
 use super::http1_client::{Http1Sender, open_http1};
 use super::message::sanitize_response_head;
-use super::multiplexed::Multiplexed;
+use super::multiplexed::Http2Connection;
 use super::private::PrivatePools;
 use super::replay::Recording;
 use super::{Body, Deadline, host, is_upgrade, text_response, with_connection_close};
@@ -34,9 +34,9 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum number of times that a request is resent after a pooled connection turned out to be closed.
 const RESENDS_MAX: usize = 2;
 
-/// How long an unused private connection stays open although other requests wait for room. Authentication takes several
-/// requests on one connection.
-const PRIVATE_RESERVATION_TIME: Duration = Duration::from_secs(2);
+/// How long an unused private connection stays open even if other requests are waiting because of the connection limit.
+/// A client needs this time, because NTLM or Negotiate authentication takes several requests on the same connection.
+const PRIVATE_CONNECTION_GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 const WARNING_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -63,8 +63,9 @@ pub(crate) struct OutgoingRequest {
 }
 
 impl OutgoingRequest {
-    /// Prepares a request in the HTTP version of the service's `protocol`. The service's proxy may forward plain TCP,
-    /// in which case it cannot convert the request. `service` is the default host.
+    /// Prepares a request in the HTTP version that the service's `protocol` specifies. The version must match, because
+    /// the service's proxy may forward plain TCP and then cannot convert the request. If the request has no host,
+    /// `service` is used as the host.
     pub fn new(
         mut head: Parts,
         body: Body,
@@ -97,7 +98,7 @@ impl OutgoingRequest {
         self.body.as_ref().is_none_or(Recording::can_replay)
     }
 
-    /// Whether an attempt failed because of the client's body.
+    /// Whether an attempt failed because the client aborted the request body or sent a malformed one.
     pub(crate) fn is_aborted(&self) -> bool {
         self.body.as_ref().is_some_and(Recording::has_failed)
     }
@@ -171,7 +172,8 @@ impl Failure {
     }
 
     fn from_send_error(error: &TrySendError<Request<Body>>) -> Failure {
-        // A GOAWAY frame fails only the streams that the server has not processed.
+        // A request that fails because of a graceful (`NO_ERROR`) GOAWAY frame is safe to resend: that frame fails only
+        // the streams that the server has not processed.
         let is_unprocessed = |cause: &h2::Error| match cause.reason() {
             Some(h2::Reason::REFUSED_STREAM) => cause.is_remote(),
             Some(h2::Reason::NO_ERROR) => cause.is_remote() && cause.is_go_away(),
@@ -194,7 +196,8 @@ pub(crate) struct Pool {
     /// failed connection attempt.
     opening: tokio::sync::Mutex<Option<(Instant, String)>>,
     limiter: Arc<ConnectionLimiter>,
-    /// The maximum idle time of an HTTP/1.1 connection that is reused for a non-idempotent request.
+    /// A non-idempotent request reuses an HTTP/1.1 connection only if the connection has been idle for at most this
+    /// long.
     reuse_limit: Option<Duration>,
     /// Whether the pool belongs to one client, which needs the same connection for its next request.
     is_private: bool,
@@ -214,10 +217,10 @@ pub(super) struct Connections {
     /// The idle HTTP/1.1 connections, the most recently used one last.
     idle: Vec<(Instant, Http1Sender)>,
     /// The HTTP/2 connections. Each request in flight holds a reference.
-    shared: Vec<(Instant, Arc<Multiplexed>, Option<Slot>)>,
+    shared: Vec<(Instant, Arc<Http2Connection>, Option<Slot>)>,
     /// Signals that a connection was added to `idle`.
     returned: Arc<Notify>,
-    /// How long a connection must be unused before it is closed to make room for another one.
+    /// How long a connection must be unused before it may be closed to free a slot for another connection.
     reservation: Duration,
     has_reaper: bool,
 }
@@ -226,13 +229,13 @@ pub(super) struct Connections {
 enum Lease {
     /// An HTTP/1.1 connection, which returns to the pool when the lease is dropped.
     Http1(Option<Http1Sender>, Weak<Mutex<Connections>>),
-    Http2(Arc<Multiplexed>),
+    Http2(Arc<Http2Connection>),
 }
 
-/// What an HTTP/1.1 request may use.
-enum Available {
+/// A resource that is available to an HTTP/1.1 request: an existing connection, or a slot for a new one.
+enum ConnectionOrSlot {
     Connection(Lease),
-    /// Room for a new connection.
+    /// A slot for opening a new connection.
     Socket(Option<Slot>),
 }
 
@@ -257,14 +260,15 @@ impl Default for Pool {
 
 impl Pool {
     fn new(limiter: Arc<ConnectionLimiter>, reuse_limit: Option<Duration>, is_private: bool) -> Pool {
-        let reservation = if is_private { PRIVATE_RESERVATION_TIME } else { Duration::ZERO };
+        let reservation = if is_private { PRIVATE_CONNECTION_GRACE_PERIOD } else { Duration::ZERO };
         let connections = Arc::new(Mutex::new(Connections { reservation, ..Connections::default() }));
         limiter.add_pool(&connections);
         Pool { connections, opening: Default::default(), limiter, reuse_limit, is_private }
     }
 
-    /// Creates a pool for connections to an application. Non-idempotent requests reuse only recently used connections.
-    /// Many applications close a connection after 2 to 5 idle seconds, which could race with such a request.
+    /// Creates a pool for connections to an application. Non-idempotent requests reuse only recently used connections,
+    /// because many applications close a connection after 2 to 5 idle seconds, and that close could race with such a
+    /// request.
     pub(crate) fn for_application() -> Pool {
         Pool::new(Arc::default(), Some(Duration::from_secs(1)), false)
     }
@@ -274,7 +278,8 @@ impl Pool {
         Pool::new(Arc::clone(&self.limiter), self.reuse_limit, self.is_private)
     }
 
-    /// Creates a pool for one client. The connections of both pools count toward one limit.
+    /// Creates a private pool for one client. The connections of this pool and of the new pool count toward the same
+    /// limit.
     pub(super) fn new_private(&self) -> Pool {
         Pool::new(Arc::clone(&self.limiter), None, true)
     }
@@ -334,30 +339,31 @@ impl Pool {
         is_resend: bool,
     ) -> Result<(Lease, bool), String> {
         if outgoing.is_http2 {
-            return match self.lease_shared(limits) {
+            return match self.lease_http2(limits) {
                 Some(lease) => Ok((lease, true)),
-                None => Ok((Box::pin(self.open_shared(to, limits)).await?, false)),
+                None => Ok((Box::pin(self.open_http2(to, limits)).await?, false)),
             };
         }
-        // A private connection is reserved for its client, which therefore skips the queue.
+        // A request on a private pool may skip the queue, because a private connection is reserved for its client.
         let may_skip_queue = !is_resend && (self.is_private || limits.max_connections.is_none());
         let idle = may_skip_queue.then(|| self.lease_idle(outgoing, self.is_private)).flatten();
         let available = match (idle, limits.max_connections) {
-            (Some(lease), _) => Available::Connection(lease),
+            (Some(lease), _) => ConnectionOrSlot::Connection(lease),
             (None, Some(limit)) => Box::pin(self.wait_in_queue(limit, outgoing)).await?,
-            (None, None) => Available::Socket(self.limiter.open.try_acquire_slot(None)),
+            (None, None) => ConnectionOrSlot::Socket(self.limiter.open.try_acquire_slot(None)),
         };
         match available {
-            Available::Connection(lease) => Ok((lease, true)),
-            Available::Socket(slot) => {
-                let stream = hold_until_closed(to.connect(limits.connect_timeout).await?, slot);
+            ConnectionOrSlot::Connection(lease) => Ok((lease, true)),
+            ConnectionOrSlot::Socket(slot) => {
+                let stream = hold_slot_until_closed(to.connect(limits.connect_timeout).await?, slot);
                 let sender = Box::pin(open_http1(stream)).await.map_err(|error| error.to_string())?;
                 Ok((Lease::Http1(Some(sender), Arc::downgrade(&self.connections)), false))
             }
         }
     }
 
-    /// Takes the newest idle HTTP/1.1 connection. With `accepts_busy`, it may still be finishing its last exchange.
+    /// Takes the most recently used idle HTTP/1.1 connection. If `accepts_busy` is set, the connection may still be
+    /// finishing its last exchange.
     fn lease_idle(&self, outgoing: &OutgoingRequest, accepts_busy: bool) -> Option<Lease> {
         let mut connections = self.connections.lock();
         connections.idle.retain(|(_, sender)| !sender.is_closed());
@@ -369,12 +375,12 @@ impl Pool {
     }
 
     /// Waits until an HTTP/1.1 connection is free, or fewer than `limit` connections are open.
-    async fn wait_in_queue(&self, limit: usize, outgoing: &OutgoingRequest) -> Result<Available, &'static str> {
+    async fn wait_in_queue(&self, limit: usize, outgoing: &OutgoingRequest) -> Result<ConnectionOrSlot, &'static str> {
         let available = async {
             tokio::select! {
                 biased;
-                lease = self.next_free_connection(outgoing) => Available::Connection(lease),
-                slot = self.limiter.make_room(limit) => Available::Socket(Some(slot)),
+                lease = self.next_free_connection(outgoing) => ConnectionOrSlot::Connection(lease),
+                slot = self.limiter.make_room(limit) => ConnectionOrSlot::Socket(Some(slot)),
             }
         };
         self.limiter.wait_in_queue(available).await
@@ -388,7 +394,7 @@ impl Pool {
                 notified.await;
                 continue;
             };
-            // A connection never becomes ready after a response with `Connection: close`.
+            // Discard the connection if it fails to become ready, as happens after a response with `Connection: close`.
             if let Lease::Http1(sender, _) = &mut lease
                 && let Some(open) = sender
                 && open.ready().await.is_err()
@@ -400,9 +406,9 @@ impl Pool {
         }
     }
 
-    /// Returns an HTTP/2 connection with room for a request. If none has room and no other may be opened, returns the
-    /// least used connection, which queues the request.
-    fn lease_shared(&self, limits: PoolLimits) -> Option<Lease> {
+    /// Returns an HTTP/2 connection with capacity for another request. If all connections are full and no new one may
+    /// be opened, returns the least used connection, which queues the request.
+    fn lease_http2(&self, limits: PoolLimits) -> Option<Lease> {
         let shared = &mut self.connections.lock().shared;
         shared.retain(|(_, connection, _)| !connection.sender.is_closed());
         let requests = |index: &usize| Arc::strong_count(&shared[*index].1) - 1;
@@ -414,14 +420,14 @@ impl Pool {
         Some(Lease::Http2(Arc::clone(connection)))
     }
 
-    async fn open_shared(&self, to: &dyn Connect, limits: PoolLimits) -> Result<Lease, String> {
+    async fn open_http2(&self, to: &dyn Connect, limits: PoolLimits) -> Result<Lease, String> {
         let queued = Instant::now();
         let mut last_failure = self.opening.lock().await;
-        if let Some(lease) = self.lease_shared(limits) {
+        if let Some(lease) = self.lease_http2(limits) {
             return Ok(lease);
         }
-        // Share the error of an attempt that failed while this request was queued. Otherwise, the queued requests would
-        // time out one after another.
+        // If another request's connection attempt failed while this request was queued, return the same error.
+        // Otherwise, each queued request would make its own attempt, and they would time out one after another.
         if let Some((_, error)) = last_failure.as_ref().filter(|(at, _)| *at > queued) {
             return Err(error.clone());
         }
@@ -430,7 +436,7 @@ impl Pool {
                 Some(limit) => Some(self.limiter.wait_in_queue(self.limiter.make_room(limit)).await?),
                 None => self.limiter.open.try_acquire_slot(None),
             };
-            Ok::<_, String>((Arc::new(Multiplexed::open(to.connect(limits.connect_timeout).await?).await?), slot))
+            Ok::<_, String>((Arc::new(Http2Connection::open(to.connect(limits.connect_timeout).await?).await?), slot))
         };
         let (opened, slot) = opened.await.inspect_err(|error| *last_failure = Some((Instant::now(), error.clone())))?;
         let mut connections = self.connections.lock();
@@ -457,7 +463,7 @@ impl Connections {
     /// Starts the task that closes unused connections. The task ends with the last connection, so an idle proxy has no
     /// timer.
     fn start_reaper(&mut self, pool: &Arc<Mutex<Connections>>) {
-        // A lease may be dropped while the runtime shuts down.
+        // Check that a runtime is available, because a lease may be dropped while the runtime shuts down.
         if self.has_reaper || tokio::runtime::Handle::try_current().is_err() {
             return;
         }
@@ -483,7 +489,7 @@ impl Connections {
 }
 
 /// Makes a connection count toward its pool's limit until the connection is closed.
-fn hold_until_closed(stream: Box<dyn Stream>, slot: Option<Slot>) -> Box<dyn Stream> {
+fn hold_slot_until_closed(stream: Box<dyn Stream>, slot: Option<Slot>) -> Box<dyn Stream> {
     Box::new(InspectReader::new(stream, move |_: &[u8]| {
         let _held = &slot;
     }))
@@ -494,7 +500,8 @@ async fn send_on_lease(mut lease: Lease, outgoing: &OutgoingRequest) -> Result<R
     let request = outgoing.build_request().map_err(invalid)?;
     let sent: Result<Response<Incoming>, _> = match &mut lease {
         Lease::Http1(Some(sender), _) => {
-            // A private connection may still be finishing its last response. If it has closed, sending fails too.
+            // Wait, because a private connection may still be finishing its last response. Ignore an error: if the
+            // connection has closed, the send below fails too.
             let _ = sender.ready().await;
             sender.try_send_request(request).await
         }

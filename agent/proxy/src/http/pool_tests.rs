@@ -1,4 +1,4 @@
-//! A pool against services that limit their streams or connections, in virtual time.
+//! Tests a pool against services that limit their streams or connections. The tests run in virtual time.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -19,9 +19,9 @@ const KEEPS_ALIVE: Behavior = Behavior::Responds("HTTP/1.1 200 OK\r\nContent-Len
 
 #[derive(Clone, Copy)]
 enum Behavior {
-    /// HTTP/2 with at most 10 streams, whose responses never end.
+    /// An HTTP/2 service that allows at most 10 streams, and never ends its responses.
     TenStreams,
-    /// HTTP/1.1 with this response to every request.
+    /// An HTTP/1.1 service that sends this response to every request.
     Responds(&'static str),
 }
 
@@ -56,14 +56,14 @@ impl Connect for Service {
         let (client, server) = duplex(1 << 16);
         self.accepted.fetch_add(1, Ordering::Relaxed);
         match self.behavior {
-            Behavior::TenStreams => tokio::spawn(serve_ten_streams(server)),
+            Behavior::TenStreams => tokio::spawn(serve_http2_with_stream_limit(server)),
             Behavior::Responds(response) => tokio::spawn(serve_http1(server, response)),
         };
         Box::pin(async { Ok(Box::new(client) as Box<dyn Stream>) })
     }
 }
 
-async fn serve_ten_streams(stream: DuplexStream) {
+async fn serve_http2_with_stream_limit(stream: DuplexStream) {
     let handshake = h2::server::Builder::new().max_concurrent_streams(10).handshake::<_, bytes::Bytes>(stream);
     let (mut connection, mut open) = (handshake.await.unwrap(), Vec::new());
     while let Some(Ok((_, mut respond))) = connection.accept().await {
@@ -93,7 +93,7 @@ async fn send_concurrently(behavior: Behavior, max_connections: Option<usize>, c
             let outgoing = OutgoingRequest::new(head, Body::default(), protocol, "api", None);
             let limits = PoolLimits { connect_timeout: SECOND, max_connections };
             let response = timeout(SECOND * 60, service.pool.send(&*service, limits, &outgoing)).await.ok()?.ok()?;
-            // Keeping a response keeps its stream open.
+            // Return HTTP/2 responses instead of dropping them, so that their streams stay open.
             Some((protocol == Protocol::Http2).then_some(response))
         });
     }
@@ -101,7 +101,7 @@ async fn send_concurrently(behavior: Behavior, max_connections: Option<usize>, c
 }
 
 #[tokio::test(start_paused = true)]
-async fn requests_beyond_the_stream_limit_of_a_service_use_another_connection() {
+async fn another_connection_is_opened_when_requests_exceed_the_stream_limit() {
     assert_eq!(send_concurrently(Behavior::TenStreams, None, 25).await, (25, 3));
 }
 
@@ -116,7 +116,7 @@ async fn queued_requests_share_the_only_allowed_connection() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn queued_requests_do_not_reuse_a_connection_after_connection_close() {
+async fn queued_requests_do_not_reuse_a_connection_after_a_connection_close_header() {
     let behavior = Behavior::Responds("HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 0\r\n\r\n");
     assert_eq!(send_concurrently(behavior, Some(1), 8).await, (8, 8));
 }
@@ -140,7 +140,7 @@ async fn private_connections_count_toward_the_connection_limit() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_waiting_request_does_not_interrupt_the_authentication_of_a_private_connection() {
+async fn a_queued_request_does_not_evict_a_recently_used_private_connection() {
     let (service, alice) = (Service::new(KEEPS_ALIVE), PrivatePools::default());
     let authenticated = async {
         for _ in 0..3 {

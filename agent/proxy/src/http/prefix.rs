@@ -7,11 +7,13 @@ use hyper::http::request::Parts;
 
 use super::message::{PREFIX_HEADER, host, rewrite_path};
 
-/// Translates the URLs in the response to one request. The default changes nothing.
+/// Translates the URLs in the `Location` and `Content-Location` headers of one response. The default value changes
+/// nothing.
 #[derive(Default)]
 pub(crate) struct RedirectTranslator(Option<Prefixes>);
 
-/// The prefixes of a request, which may be rewritten twice: by a gateway's route, and then by a service router.
+/// The path prefix mappings of a request. A request's path may be rewritten twice: by a gateway's route, and then by a
+/// service router.
 struct Prefixes {
     of_route: PrefixMapping,
     /// The combined mapping of this route and any earlier one.
@@ -40,7 +42,8 @@ impl RedirectTranslator {
         let Some(Prefixes { of_route, combined, host }) = &self.0 else { return };
         for name in [LOCATION, CONTENT_LOCATION] {
             let url = headers.get(&name).and_then(|url| std::str::from_utf8(url.as_bytes()).ok());
-            // A service that reads `X-Forwarded-Prefix` has already applied the combined mapping.
+            // Leave a URL unchanged if it is already public: a service that reads `X-Forwarded-Prefix` applies the
+            // combined mapping itself.
             let url = url.filter(|url| !combined.is_public_url(url, host));
             let public = url.and_then(|url| of_route.public_url(url, host));
             if let Some(public) = public.and_then(|url| HeaderValue::try_from(url).ok()) {

@@ -28,7 +28,7 @@ pub(crate) struct PrivatePools(Arc<Mutex<Vec<(super::pool::PoolId, Arc<Pool>)>>>
 
 impl PrivatePools {
     /// Whether the client already has a private pool for the address of the `shared` pool.
-    pub fn has_used(&self, shared: &Pool) -> bool {
+    pub fn has_replacement_for(&self, shared: &Pool) -> bool {
         self.0.lock().iter().any(|(id, _)| id.refers_to(shared))
     }
 

@@ -11,7 +11,8 @@ use parking_lot::Mutex;
 use super::deadline::Activity;
 use super::{Body, BoxError};
 
-/// The size limit of a recording. A request is not retried once more bytes have been read from its body.
+/// The size limit of a recording. If more than this many bytes have been read from a request's body, the request is not
+/// retried.
 const RECORDED_BYTES_MAX: usize = 64 << 10;
 
 /// The maximum number of frames in a recording. Even a tiny frame keeps a whole read buffer allocated.

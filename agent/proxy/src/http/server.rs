@@ -32,8 +32,8 @@ use crate::copy_both_ways;
 use crate::counter::ConcurrencyCounter;
 use crate::listener::{Caller, Shutdown};
 
-/// How long a connection may wait for its next request. Requests in flight are not affected. Pools close their idle
-/// connections much earlier.
+/// How long a connection may wait for its next request. This timeout does not affect requests in flight. Pools close
+/// their idle connections much earlier.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// How long an idle HTTP/1.1 connection stays open after a shutdown. An immediate close could race with the client's
@@ -82,7 +82,7 @@ pub(crate) async fn serve(stream: Box<dyn Stream>, caller: Caller, handler: Arc<
         private: OnceLock::new(),
         tunnel: Mutex::default(),
     });
-    // Boxed, so that a connection reserves no memory for the future of the other HTTP version.
+    // Box both futures, so that a connection reserves no memory for the HTTP version that it does not use.
     let served = match stream.first.starts_with(b"PRI ") {
         true => Box::pin(connection.serve_http2(stream)).await,
         false => Box::pin(connection.serve_http1(stream)).await,
@@ -185,7 +185,8 @@ impl Connection {
             () = self.until_idle() => {}
         }
         connection.as_mut().graceful_shutdown();
-        // A graceful shutdown waits for the client, which may never respond.
+        // A graceful shutdown waits for the client, which may never respond. Wait until no request is in flight and
+        // then for another `IDLE_TIMEOUT`. If there is still no request in flight, give up on the client.
         let abandoned = async {
             loop {
                 drop(in_flight.acquire_slot(Some(1)).await);
@@ -236,8 +237,9 @@ impl Connection {
         Ok(response)
     }
 
-    /// Whether a response refuses a request that the client has not finished. The client may then omit the rest, so the
-    /// connection cannot be reused. A client that authenticates its connection needs to keep it, and sends the rest.
+    /// Whether a response rejects a request that the client has not finished sending. The client may then omit the rest
+    /// of the request, so the connection cannot be reused. The exception is a client that authenticates its connection:
+    /// that client needs to keep the connection, so it sends the rest.
     fn rejects_unfinished_upload(&self, status: StatusCode) -> bool {
         !status.is_success()
             && self.private.get().is_none()
@@ -256,7 +258,8 @@ impl Connection {
             head.extensions.insert(self.private.get_or_init(PrivatePools::default).clone());
         }
         let client = head.extensions.remove::<OnUpgrade>().filter(|_| is_upgrade(&head));
-        // A stream of unknown length, as in gRPC, is reset at once.
+        // Only a body with a `Content-Length` counts as an upload. A stream of unknown length, as in gRPC, is reset as
+        // soon as its body is dropped.
         let is_http2_upload = self.http1.get().is_none() && head.headers.contains_key(CONTENT_LENGTH);
         let body = if is_http2_upload { Body::from_http2_upload(body) } else { body.into() };
         Ok((Request::from_parts(head, body), client))
@@ -306,7 +309,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_stalled_request_is_cancelled_sooner_if_its_client_closes_late() {
+    async fn a_stalled_request_ends_sooner_after_a_late_half_close_than_after_an_immediate_one() {
         for (closes_after, ends_after) in [(0, 15), (5, 6)] {
             let ((mut client, server), (_guard, shutdown), started) =
                 (duplex(4096), Shutdown::channel(), Instant::now());

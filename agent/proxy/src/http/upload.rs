@@ -11,7 +11,8 @@ use hyper::body::{Body as _, Incoming};
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 
-/// How long the rest of an upload is discarded. An HTTP/2 client reads while it sends, so it needs little time.
+/// How long the proxy keeps reading and discarding the rest of an upload. A short time is enough, because an HTTP/2
+/// client reads the response while it is still sending.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The body of an HTTP/2 request. Dropping it discards its unread part in the background.

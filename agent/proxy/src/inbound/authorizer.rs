@@ -22,8 +22,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// The maximum backoff. It also bounds how long a policy change is delayed after an outage.
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
 
-/// On a hub, the delay between two policy queries is this time multiplied by the number of sites. Building the policy
-/// reads all site records, which change constantly while sites enroll.
+/// On a hub, the delay between two policy queries is this time multiplied by the number of sites. The delay is needed
+/// because each query reads all site records to build the policy, and those records change constantly while sites
+/// enroll.
 const POLICY_QUERY_DELAY_PER_SITE: Duration = Duration::from_micros(200);
 
 /// A caller whose certificate has been verified.
@@ -35,7 +36,8 @@ pub(crate) struct MeshClient {
 
 #[derive(Clone)]
 enum AuthorizationMode {
-    /// The rules to evaluate locally, and a revision that changes with their config entries.
+    /// The rules to evaluate locally, and a revision number that changes when the config entries behind the rules
+    /// change.
     Local(Arc<InboundRules>, u64),
     Remote(Arc<RemoteAuthorizer>),
 }
@@ -74,7 +76,8 @@ impl Authorizer {
         }
     }
 
-    /// Resolves once the result of [`Authorizer::access_for_client`] satisfies a condition. An outage changes no result.
+    /// Resolves once the result of [`Authorizer::access_for_client`] satisfies `condition`. A server outage does not
+    /// change that result.
     pub(crate) async fn wait_for_access(&self, client: &MeshClient, mut condition: impl FnMut(&Access, u64) -> bool) {
         let mut mode = self.mode.clone();
         loop {

@@ -1,7 +1,7 @@
 //! Ends the connections of callers that have lost power, when other callers are blocked by the connection limit.
 //!
-//! TCP retransmits to such a caller for about 15 minutes. The catalog cannot help, because a connection does not name
-//! its node.
+//! TCP keeps retransmitting to a dead caller for about 15 minutes. The catalog cannot identify dead callers, because
+//! the proxy does not know which node a connection comes from.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 use super::LocalService;
 use crate::listener::Caller;
 
-/// The minimum time between two searches.
+/// The minimum time between two searches for dead callers.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Makes an inbound listener probe its idle callers. Without probes, an idle caller and a dead one look the same.
@@ -27,14 +27,14 @@ pub(crate) fn probe_idle_callers(listener: &dyn Listener) {
 
 /// The search for the dead callers of one service.
 #[derive(Default)]
-pub(super) struct DeadCallers {
+pub(super) struct DeadCallerDetector {
     last_search: Mutex<Option<Instant>>,
     found: watch::Sender<Vec<SocketAddr>>,
 }
 
-impl DeadCallers {
-    /// Resolves when a later search finds `caller`.
-    pub async fn until_found(&self, caller: Caller) {
+impl DeadCallerDetector {
+    /// Resolves when a search finds that `caller` is dead. Only searches that finish after this call count.
+    pub async fn until_found_dead(&self, caller: Caller) {
         let address = caller.address.map(|address| SocketAddr::new(address.ip().to_canonical(), address.port()));
         let mut found = self.found.subscribe();
         // The channel stays open, because `self` has the sender.
@@ -51,8 +51,8 @@ impl DeadCallers {
         }
     }
 
-    /// Searches whenever requests wait for a connection to `service`.
-    pub async fn search_while_blocked(&self, env: &Env, service: &LocalService) -> Infallible {
+    /// Searches for dead callers periodically while requests are waiting for a connection to `service`.
+    pub async fn search_while_requests_wait(&self, env: &Env, service: &LocalService) -> Infallible {
         loop {
             sleep(SEARCH_INTERVAL).await;
             if service.has_waiting_requests() {

@@ -62,7 +62,7 @@ impl RemoteKeys {
         for provider in outdated {
             let turn = Arc::clone(&provider.fetching).lock_owned().await;
             if let Some(fetch) = provider.refresh(env, arrived, turn) {
-                // The task fails only if the runtime stops.
+                // Ignore a join error, because the task fails only if the runtime stops.
                 let _ = fetch.await;
             }
         }
@@ -87,8 +87,8 @@ impl RemoteKeys {
 }
 
 impl ProviderKeyCache {
-    /// The keys that a request may use without waiting. During an outage of the provider, these are the expired keys,
-    /// and they are refreshed in the background.
+    /// Returns the keys that a request may use without waiting. During an outage of the provider, returns the cached
+    /// keys even if they have expired, and refreshes them in the background.
     fn cached_keys(self: &Arc<Self>, env: &Env, now: Instant) -> Option<Arc<KeySet>> {
         let cache = self.cache.lock();
         if !cache.is_failing() {

@@ -19,9 +19,9 @@ use crate::{CONNECT_TIMEOUT, NOT_DELIVERED_HEADER};
 pub(super) const CLIENT_CERT_HEADER: HeaderName = HeaderName::from_static("x-forwarded-client-cert");
 
 /// A plaintext TCP address, as `HOST:PORT`.
-pub(crate) struct PlainAddress(pub Env, pub String);
+pub(crate) struct PlaintextConnector(pub Env, pub String);
 
-impl Connect for PlainAddress {
+impl Connect for PlaintextConnector {
     fn connect(&self, timeout: Duration) -> BoxFuture<'_, Result<Box<dyn Stream>, String>> {
         Box::pin(connect(&self.0, &self.1, timeout))
     }
@@ -41,7 +41,8 @@ impl LocalService {
         LocalService { address, config, pool: Pool::for_application(), log: WarningRateLimiter::default() }
     }
 
-    /// The same service with another address or other settings. Open connections still count toward its limit.
+    /// Returns a copy of this service with a new address and new settings. Connections that are already open count
+    /// toward the copy's connection limit.
     pub fn reconfigured(&self, address: Arc<dyn Connect>, config: InboundSettings) -> LocalService {
         LocalService { address, config, pool: self.pool.new_successor(), log: WarningRateLimiter::default() }
     }

@@ -18,11 +18,11 @@ use tokio::time::timeout;
 use tokio_rustls::{LazyConfigAcceptor, StartHandshake};
 
 use self::authorizer::{Authorizer, MeshClient};
-use self::dead_callers::DeadCallers;
+use self::dead_callers::DeadCallerDetector;
 pub(crate) use self::dead_callers::probe_idle_callers;
 use self::jwks::RemoteKeys;
-pub(crate) use self::local::{LocalService, PlainAddress};
-use self::request::InboundRequests;
+pub(crate) use self::local::{LocalService, PlaintextConnector};
+use self::request::InboundRequestHandler;
 use crate::counter::ConcurrencyCounter;
 use crate::http::{self, Connect};
 use crate::listener::{Caller, DRAIN_TIMEOUT, Shutdown};
@@ -34,7 +34,7 @@ pub(crate) struct InboundProxy {
     authorizer: Authorizer,
     keys: RemoteKeys,
     connections: Arc<ConcurrencyCounter>,
-    dead_callers: DeadCallers,
+    dead_callers: DeadCallerDetector,
     local: Mutex<Arc<LocalService>>,
 }
 
@@ -45,7 +45,7 @@ impl InboundProxy {
             authorizer: Authorizer::start(Arc::clone(&context.host.source), &context.service),
             keys: RemoteKeys::default(),
             connections: Arc::default(),
-            dead_callers: DeadCallers::default(),
+            dead_callers: DeadCallerDetector::default(),
             local: Mutex::new(Arc::new(LocalService::new(service, InboundSettings::default()))),
         })
     }
@@ -68,13 +68,13 @@ impl InboundProxy {
             .handshake_timeout
             .unwrap_or(HANDSHAKE_TIMEOUT);
         let hello = Box::pin(timeout(limit, LazyConfigAcceptor::new(Acceptor::default(), stream)));
-        // Health checks connect without sending anything, so a failure here is not logged.
+        // Do not log a failure to read the `ClientHello`, because health checks connect without sending anything.
         let Some(start) = hello.await.ok().and_then(Result::ok).map(Box::new) else { return };
         self.serve_after_client_hello(start, caller, shutdown).await;
     }
 
-    /// Serves a connection whose `ClientHello` has been read. `start` is boxed, because each future that takes it keeps
-    /// its space for as long as the connection lasts.
+    /// Serves a connection whose `ClientHello` has been read. `start` is boxed to save memory: each future that takes
+    /// it as an argument reserves space for it until the connection ends.
     pub async fn serve_after_client_hello(
         self: Arc<Self>,
         start: Box<StartHandshake<Box<dyn Stream>>>,
@@ -84,7 +84,7 @@ impl InboundProxy {
         let service = &self.context.service;
         tokio::select! {
             biased;
-            () = self.dead_callers.until_found(caller) => {
+            () = self.dead_callers.until_found_dead(caller) => {
                 let client = caller.address.map(|address| address.to_string());
                 tracing::warn!(service, client, "closing the connection of a caller that has stopped responding");
             }
@@ -106,8 +106,9 @@ impl InboundProxy {
             &self.context.service,
             self.context.settings().await?.effective_inbound_settings(self.local_service().config),
         );
-        // For HTTP/1.1, the limit applies to the connections to the service, for which requests wait. Otherwise one
-        // caller's idle connection would lock out the other callers.
+        // For HTTP/1.1, do not limit the callers' connections here, because one caller's idle connection would lock out
+        // the other callers. The limit applies to the proxy's connections to the service instead, and requests wait in
+        // a queue when that limit is reached.
         let limit = settings.max_connections.filter(|limit| *limit == 0 || settings.protocol != Some(Protocol::Http));
         // Rejecting before the handshake lets the caller try another instance.
         let Some(_slot) = self.connections.try_acquire_slot(limit) else {
@@ -132,7 +133,7 @@ impl InboundProxy {
             tracing::info!(service, from = client.id.uri(), reason, "Connection refused");
         }
         if is_http {
-            let requests = Arc::new(InboundRequests::new(Arc::clone(self), client));
+            let requests = Arc::new(InboundRequestHandler::new(Arc::clone(self), client));
             self.serve_http(stream, requests, denial.is_none().then_some(revision), caller, shutdown).await;
         } else if denial.is_none() {
             let local = self.local_service().connect(&settings).await?;
@@ -153,7 +154,8 @@ impl InboundProxy {
         let identity = &self.context.identity;
         let tls = identity.current_tls_config().await?;
         let mut secured = start.into_stream(Arc::clone(&tls.incoming)).await.map_err(|error| error.to_string())?;
-        // HTTP has its own backpressure, and a fast download saves CPU time with the larger buffer.
+        // Limit the TLS buffer only for protocols other than HTTP. HTTP has its own backpressure, and the larger
+        // default buffer saves CPU time during a fast download.
         if !is_http {
             secured.get_mut().1.set_buffer_limit(TLS_BUFFER_LIMIT);
         }
@@ -164,13 +166,14 @@ impl InboundProxy {
 
     /// Serves an HTTP connection, and authorizes each request when it starts.
     ///
-    /// Also ends requests that outlive their authorization, such as WebSockets: at once if the caller is denied, and
-    /// after a drain if the rules for the caller's requests change. `admitted` is the revision of the intentions that
-    /// allowed the connection. A denied caller stays connected only long enough to receive its 403 response.
+    /// Also ends long-lived requests, such as WebSockets, that outlive their authorization. They end at once if the
+    /// caller becomes denied, and after a drain period if the rules for the caller's requests change. `admitted` is the
+    /// revision of the intentions that allowed the connection, or `None` if the caller was denied. A denied caller
+    /// stays connected only long enough to receive its 403 response.
     async fn serve_http(
         &self,
         stream: Box<dyn Stream>,
-        requests: Arc<InboundRequests>,
+        requests: Arc<InboundRequestHandler>,
         mut admitted: Option<u64>,
         caller: Caller,
         listener: Shutdown,

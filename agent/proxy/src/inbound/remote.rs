@@ -18,8 +18,8 @@ use tokio::time::{Instant, timeout};
 
 use crate::source::{ProxySource, log_failure};
 
-/// How long a cached decision is reused. Decisions must expire, because deleting a peering does not change any
-/// intentions.
+/// How long a cached decision is reused. Decisions must expire, because the proxy would otherwise miss the deletion of
+/// a peering, which does not change any intentions.
 const DECISION_TTL: Duration = Duration::from_secs(5);
 
 /// How long a connection waits for a cached decision to be refreshed.

@@ -21,13 +21,13 @@ use crate::listener::Caller;
 const ACCESS_DENIED_BODY: &str = "RBAC: access denied";
 
 /// The requests of one authenticated caller.
-pub(super) struct InboundRequests {
+pub(super) struct InboundRequestHandler {
     proxy: Arc<InboundProxy>,
     pub client: MeshClient,
     client_cert: Option<HeaderValue>,
 }
 
-impl Handler for InboundRequests {
+impl Handler for InboundRequestHandler {
     fn handle(self: Arc<Self>, request: Request<Body>, caller: Caller) -> BoxFuture<'static, Response<Body>> {
         Box::pin(async move {
             let context = &self.proxy.context;
@@ -54,19 +54,19 @@ impl Handler for InboundRequests {
     }
 }
 
-impl InboundRequests {
-    pub fn new(proxy: Arc<InboundProxy>, client: MeshClient) -> InboundRequests {
+impl InboundRequestHandler {
+    pub fn new(proxy: Arc<InboundProxy>, client: MeshClient) -> InboundRequestHandler {
         // Omit a URI that contains separators. A remote CA chooses the names in its certificates, and could use
         // separators to inject fields into the header.
         let uri = Some(client.id.uri()).filter(|uri| !uri.contains([',', ';', '=', '"']));
         let client_cert = uri.and_then(|uri| HeaderValue::try_from(format!("URI={uri}")).ok());
-        InboundRequests { proxy, client, client_cert }
+        InboundRequestHandler { proxy, client, client_cert }
     }
 
     async fn send_to_service(&self, settings: &Settings, head: Parts, body: Body) -> Response<Body> {
         let (context, local) = (&self.proxy.context, self.proxy.local_service());
         let settings = settings.effective_inbound_settings(local.config);
-        let search = self.proxy.dead_callers.search_while_blocked(&context.host.env, &local);
+        let search = self.proxy.dead_callers.search_while_requests_wait(&context.host.env, &local);
         tokio::select! {
             biased;
             response = local.send(&context.service, &settings, head, body) => response,
@@ -74,7 +74,7 @@ impl InboundRequests {
         }
     }
 
-    /// Normalizes and authorizes a request. Returns the response if the request is rejected.
+    /// Normalizes and authorizes a request. If the request is rejected, returns the response to send to the caller.
     async fn normalize_and_authorize(
         &self,
         head: &mut Parts,

@@ -21,7 +21,8 @@ pub(super) struct Attempts<'a> {
     resolution: &'a ResolvedDestinations,
     settings: &'a UpstreamSettings,
     hash: Option<u64>,
-    /// The client's private pools, if it has authenticated a connection and must keep using the same instance.
+    /// The caller's private connection pools. Set if the caller has authenticated on a connection and must therefore
+    /// keep using the same instance.
     pub private: Option<&'a PrivatePools>,
     pub history: AttemptHistory,
 }
@@ -107,7 +108,9 @@ impl<'a> Attempts<'a> {
         let is_usable = |one: &&Arc<Instance>| !skips_ejected || !one.health.lock().is_ejected(env.now());
         let mut usable: Vec<&Arc<Instance>> = instances.iter().filter(is_usable).collect();
         self.history.retain_usable(group, &mut usable, |one| one.id);
-        if let Some(used) = self.private.and_then(|private| usable.iter().find(|one| private.has_used(&one.pool))) {
+        if let Some(used) =
+            self.private.and_then(|private| usable.iter().find(|one| private.has_replacement_for(&one.pool)))
+        {
             return Some(Arc::clone(used));
         }
         let candidate = |one: &&Arc<Instance>| Candidate {
@@ -117,8 +120,8 @@ impl<'a> Attempts<'a> {
         };
         let candidates: Vec<Candidate> = usable.iter().map(candidate).collect();
         let random = env.random.u64();
-        // A retry does not advance round robin: with two instances, every first attempt would otherwise go to the same
-        // instance.
+        // A retry does not advance the round-robin counter. If it did, then with two instances every first attempt
+        // would go to the same instance.
         let is_first = self.history.is_empty();
         let turn = if is_first { self.routing.groups[group].turn.fetch_add(1, Ordering::Relaxed) } else { random };
         let picked = self.resolution.balancer.pick(&candidates, SelectionInput { turn, random, hash: self.hash })?;

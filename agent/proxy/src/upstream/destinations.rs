@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 
 use crate::Upstream;
 use crate::http::Pool;
-use crate::node_failure::NodeFailure;
+use crate::node_failure::NodeFailureSignal;
 use crate::source::{Endpoint, ProxySource, is_site_offline, latest_value, log_failure, next_value};
 
 type Instances = Arc<[Arc<Instance>]>;
@@ -37,7 +37,7 @@ pub(super) struct InstanceGroup {
     task: JoinSet<()>,
 }
 
-/// An instance with its connections. It outlives changes to the routes and to other instances.
+/// An instance with its connections. This value is kept when the routes or other instances change.
 pub(super) struct Instance {
     pub endpoint: Endpoint,
     /// The hash of the address.
@@ -46,10 +46,11 @@ pub(super) struct Instance {
     pub active: AtomicUsize,
     pub health: Mutex<InstanceHealth>,
     pub pool: Pool,
-    pub node_failure: NodeFailure,
+    pub node_failure: NodeFailureSignal,
 }
 
-/// Publishes the healthy instances of one destination, and watches for the failure of those that it no longer lists.
+/// Publishes the healthy instances of one destination. When an instance leaves that list, watches whether the
+/// instance's node fails.
 struct InstancePublisher {
     source: Arc<dyn ProxySource>,
     destination: Destination,
@@ -70,7 +71,7 @@ impl InstanceGroup {
         let removals = group.removals.clone();
         group.task.spawn_boxed(async move {
             loop {
-                let endpoints = next_unless_removed(&mut query, &name, &removals, &publisher).await;
+                let endpoints = next_unless_datacenter_removed(&mut query, &name, &removals, &publisher).await;
                 publisher.publish(endpoints.unwrap_or_default());
             }
         });
@@ -88,9 +89,9 @@ impl InstanceGroup {
     }
 }
 
-/// Returns the next result of a query; `None` if the query's datacenter is unknown. Unlike in an outage, the cached
-/// addresses must then not be used, even though they may still be routable.
-async fn next_unless_removed<T>(
+/// Returns the next result of a query, or `None` if the query's datacenter is unknown. Unlike an outage, `None` means
+/// that the caller must stop using the cached addresses, even though they may still be routable.
+async fn next_unless_datacenter_removed<T>(
     query: &mut BlockingQuery<T>,
     name: &str,
     removals: &watch::Sender<()>,
@@ -129,7 +130,7 @@ impl InstancePublisher {
                 active: AtomicUsize::new(0),
                 health: Mutex::default(),
                 pool: Pool::default(),
-                node_failure: NodeFailure::default(),
+                node_failure: NodeFailureSignal::default(),
             }),
         };
         self.tx.send_replace(Some(endpoints.iter().map(instance).collect()));
@@ -137,7 +138,8 @@ impl InstancePublisher {
         unlisted.for_each(|instance| self.watch_node_if_in_use(instance));
     }
 
-    /// Publishes an empty list if the first result cannot arrive because the site is offline, so that no request waits.
+    /// Publishes an empty list if the site is offline and the query has no result yet, so that requests do not wait for
+    /// a result that cannot arrive.
     fn stop_waiting_if_offline(&self, error: &Error) {
         if self.tx.borrow().is_none() && is_site_offline(error) {
             self.publish(Vec::new());
@@ -146,7 +148,7 @@ impl InstancePublisher {
 
     fn watch_node_if_in_use(&self, instance: &Instance) {
         if instance.active.load(Ordering::Relaxed) > 0 {
-            // The instance may have left the destination's subset.
+            // Drop the subset filter, because the instance may have left the destination's subset.
             let service = Destination { filter: String::new(), ..self.destination.clone() };
             instance.node_failure.watch(self.source.failed_instances(&service), &instance.endpoint);
         }
@@ -154,7 +156,8 @@ impl InstancePublisher {
 }
 
 impl Drop for InstancePublisher {
-    /// Connections outlive the route that selected their instance.
+    /// Starts a node failure watch for each instance that is still in use, because a connection can outlive the route
+    /// that selected its instance.
     fn drop(&mut self) {
         let instances = self.tx.borrow().clone().unwrap_or_default();
         instances.iter().for_each(|instance| self.watch_node_if_in_use(instance));
@@ -213,7 +216,8 @@ async fn publish_prepared_query_routing(
             Ok(response) => break response.value,
             Err(error) => {
                 log_failure(&name, &error);
-                // Without instances, requests fail at once instead of waiting for the first result.
+                // If the site is offline, publish an empty result, so that requests fail at once instead of waiting for
+                // the first result.
                 if is_site_offline(&error) {
                     break Default::default();
                 }
@@ -231,7 +235,7 @@ async fn publish_prepared_query_routing(
         let current = destination.clone();
         while destination == current {
             publisher.publish(endpoints);
-            let next = next_unless_removed(&mut query, &name, &removals, &publisher).await;
+            let next = next_unless_datacenter_removed(&mut query, &name, &removals, &publisher).await;
             (destination, endpoints) = next.unwrap_or_else(|| (current.clone(), Vec::new()));
         }
     }

@@ -13,12 +13,12 @@ use tokio::sync::watch;
 use tokio_rustls::TlsConnector;
 
 use crate::http::Connect;
-use crate::node_failure::NodeFailure;
+use crate::node_failure::NodeFailureSignal;
 use crate::revocable::RevocableStream;
 use crate::{Context, Endpoint, HANDSHAKE_TIMEOUT, TLS_BUFFER_LIMIT};
 
-/// How long a direct connection to an offline site may take. This is enough for a site on a nearby network. Most sites
-/// are behind NAT, where the attempt can only time out.
+/// The timeout for a direct connection to an offline site. The timeout is short because most sites are behind NAT,
+/// where the attempt cannot succeed. It is still long enough to reach a site on a nearby network.
 const OFFLINE_SITE_CONNECT_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Connects a service to one instance of a destination.
@@ -28,14 +28,14 @@ pub(super) struct MeshDialer<'a> {
     pub endpoint: &'a Endpoint,
     /// Signals that the destination's datacenter was removed.
     pub removals: &'a watch::Sender<()>,
-    pub node_failure: &'a NodeFailure,
+    pub node_failure: &'a NodeFailureSignal,
 }
 
 impl Connect for MeshDialer<'_> {
     fn connect(&self, timeout: Duration) -> BoxFuture<'_, Result<Box<dyn Stream>, String>> {
         Box::pin(async move {
             let address = join_host_port(&self.endpoint.host, self.endpoint.port);
-            let opened = self.node_failure.unless_failed(self.open(&address, timeout)).await;
+            let opened = self.node_failure.run_unless_node_fails(self.open(&address, timeout)).await;
             opened.map_err(|error| format!("{address} for {}: {error}", self.destination.service))
         })
     }
@@ -63,7 +63,7 @@ impl MeshDialer<'_> {
     fn server_name(&self) -> ServerName<'static> {
         let Destination { service, datacenter, peer, .. } = self.destination;
         let location = if peer.is_empty() { datacenter } else { peer };
-        // An IP address as the server name suppresses SNI.
+        // If the name is invalid, fall back to an IP address, which suppresses SNI.
         ServerName::try_from(format!("{service}.default.{location}.internal.consul"))
             .unwrap_or(ServerName::IpAddress(IpAddr::V4(Ipv4Addr::from([0; 4]))))
     }
@@ -75,7 +75,8 @@ impl MeshDialer<'_> {
         let mut removals = self.removals.subscribe();
         let direct = |timeout: Duration| async move {
             let stream = connect(&host.env, address, timeout).await?;
-            // A tunnel ends with its WAN connection, but a direct connection would outlive the datacenter's removal.
+            // Close the direct connection when the datacenter is removed. A tunnel does not need this, because it ends
+            // with its WAN connection.
             let removed = async move {
                 if removals.changed().await.is_err() {
                     std::future::pending::<()>().await;
@@ -88,7 +89,8 @@ impl MeshDialer<'_> {
         };
         match dialer.dial(target, &destination.service, self.endpoint).await {
             Ok(stream) => Ok(stream),
-            // The instance may be routable although the WAN connection is down.
+            // Fall back to a direct connection, because the instance may be routable even while the WAN connection is
+            // down.
             Err(tunnel_error) => {
                 let is_offline = OfflineDatacenter::decode(&tunnel_error).is_some();
                 let timeout = if is_offline { timeout.min(OFFLINE_SITE_CONNECT_TIMEOUT) } else { timeout };

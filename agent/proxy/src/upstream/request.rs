@@ -1,6 +1,6 @@
 //! Sends one HTTP request to an upstream: routes it, rewrites it, and retries it.
 
-use agent_core::mesh::routing::{AfterAttempt, Outcome, RetryPolicy, RoutePolicy, Selection};
+use agent_core::mesh::routing::{ActionAfterAttempt, Outcome, RetryPolicy, RoutePolicy, Selection};
 use hyper::header::{HeaderValue, SET_COOKIE};
 use hyper::http::request::Parts;
 use hyper::{Request, Response, StatusCode};
@@ -107,8 +107,8 @@ impl UpstreamClient {
         response
     }
 
-    /// Tries instances until one responds. A request that no instance has received is sent to the next instance. Any
-    /// other request is resent only as `retry` allows.
+    /// Tries instances until one responds. If an attempt fails before the instance has received the request, tries the
+    /// next instance. Otherwise, resends the request only if `retry` allows it.
     async fn send_with_retries(
         &self,
         mut attempts: Attempts<'_>,
@@ -130,12 +130,12 @@ impl UpstreamClient {
             }
             let (instance, random) = (attempt.as_ref().map(Attempt::key), self.context.host.env.random.u64());
             match outgoing.can_resend().then(|| attempts.history.step(instance, outcome, retry, random)) {
-                Some(AfterAttempt::OtherInstance) => last_failure = result.err(),
-                Some(AfterAttempt::Retry(backoff)) => {
+                Some(ActionAfterAttempt::OtherInstance) => last_failure = result.err(),
+                Some(ActionAfterAttempt::Retry(backoff)) => {
                     drop((result, attempt));
                     sleep(backoff).await;
                 }
-                Some(AfterAttempt::Finish) | None => {
+                Some(ActionAfterAttempt::Finish) | None => {
                     let mut response = result?;
                     response.body_mut().retain_until_end(attempt.map(|attempt| attempt.active));
                     return Ok(response);

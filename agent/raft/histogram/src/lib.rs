@@ -1,16 +1,16 @@
 //! The few functions of `base2histogram` that openraft calls.
 //!
 //! Replaces the published crate through `[patch.crates-io]`. The published crate builds tables of every width on first
-//! use, which costs 25 MB of memory and 12 ms at startup: too much for a small board. This replacement uses
-//! power-of-two buckets in half a kilobyte, and is written only from openraft's calls. Remove it once upstream builds
-//! its tables lazily.
+//! use, which costs 25 MB of memory and 12 ms at startup: too much for a small board. This replacement stores
+//! power-of-two buckets in half a kilobyte. It was written with openraft's calls as the only reference. Remove it once
+//! the published crate builds its tables lazily.
 
 use std::fmt;
 use std::marker::PhantomData;
 
 const BUCKETS: usize = 65;
 
-/// Counts of values by the number of their significant bits.
+/// A histogram that groups values by their number of significant bits.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Histogram<T = ()> {
     counts: [u64; BUCKETS],

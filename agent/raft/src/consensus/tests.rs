@@ -63,7 +63,7 @@ async fn an_acknowledged_write_is_already_visible_in_the_store() {
 }
 
 #[tokio::test]
-async fn a_restart_restores_all_acknowledged_writes_before_serving() {
+async fn a_restarted_server_restores_all_acknowledged_writes_before_serving_requests() {
     let dir = tempfile::tempdir().unwrap();
     let (consensus, store) = start_in(dir.path()).await;
     for number in 0..200 {
@@ -79,7 +79,7 @@ async fn a_restart_restores_all_acknowledged_writes_before_serving() {
 }
 
 #[tokio::test]
-async fn concurrent_writes_all_complete() {
+async fn every_concurrent_write_completes() {
     let dir = tempfile::tempdir().unwrap();
     let (consensus, store) = start_in(dir.path()).await;
 
@@ -108,7 +108,7 @@ async fn compaction_keeps_the_log_file_small_under_steady_writes() {
         for _ in 0..50 {
             consensus.write(put_command("k", &value)).await.unwrap();
         }
-        // On a busy machine, the writes can finish before the compaction task runs.
+        // Wait for the snapshot, because on a busy machine the writes can finish before the compaction task runs.
         while consensus.stats().snapshot_index <= begun {
             tokio::task::yield_now().await;
         }

@@ -1,9 +1,9 @@
 //! Storage backends that make redb safe on a disk that damages data.
 //!
 //! On its own, redb rewrites its only header in place, trusts its pages after a clean shutdown, and falls back to the
-//! previous commit when the newest commit is damaged. [`GuardedFile`] stores the header in the manifest after the pages
-//! are durable, so the newest commit is always complete. [`force_verification_on_open`] then makes redb check every
-//! page of that commit and accept no other commit. Only this module depends on the header layout of redb's file
+//! previous commit when the newest commit is damaged. [`ManifestHeaderFile`] stores the header in the manifest after
+//! the pages are durable, so the newest commit is always complete. [`force_verification_on_open`] then makes redb check
+//! every page of that commit and accept no other commit. Only this module depends on the header layout of redb's file
 //! format 3.
 
 use std::collections::BTreeMap;
@@ -25,7 +25,8 @@ const TWO_PHASE_COMMIT: u8 = 4;
 const SLOT_OFFSETS: [usize; 2] = [64, 192];
 const SLOT_BYTES: usize = 128;
 
-/// Makes redb verify the file on open: marks the header as left by a crash, and puts the newest commit in both slots.
+/// Makes redb verify the file on open: sets the header's flags as if a crash had occurred, and copies the newest commit
+/// into both commit slots.
 pub(super) fn force_verification_on_open(header: &mut [u8]) {
     let primary = usize::from(header[FLAGS_OFFSET] & PRIMARY_SLOT);
     header.copy_within(SLOT_OFFSETS[primary]..SLOT_OFFSETS[primary] + SLOT_BYTES, SLOT_OFFSETS[1 - primary]);
@@ -39,20 +40,20 @@ pub(super) fn is_two_phase(header: &[u8]) -> bool {
 
 /// A database file whose header is in the manifest.
 #[derive(Debug)]
-pub(super) struct GuardedFile {
+pub(super) struct ManifestHeaderFile {
     file: File,
     manifest: Manifest,
     header: Mutex<Vec<u8>>,
 }
 
-impl GuardedFile {
-    pub fn new(file: File, manifest: Manifest) -> GuardedFile {
+impl ManifestHeaderFile {
+    pub fn new(file: File, manifest: Manifest) -> ManifestHeaderFile {
         let mut header = manifest.get(|contents| contents.header.clone());
         match header.len() {
             HEADER_BYTES => force_verification_on_open(&mut header),
             _ => header = vec![0; HEADER_BYTES],
         }
-        GuardedFile { file, manifest, header: Mutex::new(header) }
+        ManifestHeaderFile { file, manifest, header: Mutex::new(header) }
     }
 }
 
@@ -62,7 +63,7 @@ fn header_range(offset: u64, length: usize) -> std::ops::Range<usize> {
     start..(start + length).min(HEADER_BYTES)
 }
 
-impl StorageBackend for GuardedFile {
+impl StorageBackend for ManifestHeaderFile {
     fn len(&self) -> io::Result<u64> {
         self.file.len()
     }

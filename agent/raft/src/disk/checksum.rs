@@ -1,7 +1,8 @@
 //! Checksummed blocks and frames.
 //!
-//! A frame wraps each value in the database and each log entry in the journal. A frame starts with the random ID of its
-//! log, so salvage can find entries in a file whose structure is lost, and stored values cannot imitate a frame.
+//! Each value in the database and each log entry in the journal is wrapped in a frame. A frame starts with the random
+//! ID of its log. This ID lets a salvage operation find entries in a file whose structure is lost. The ID also prevents
+//! data inside a stored value from being mistaken for a frame.
 //!
 //! ```text
 //! frame: log ID (8 bytes), length of the value (4), index (8), epoch (4), value, CRC-32 of all that (4)

@@ -1,12 +1,13 @@
 //! The redb database: log entries and the log's metadata.
 //!
-//! Opening verifies every page. Every value is also a checksummed [`Frame`], which covers damage that occurs later.
+//! Every page is verified when the database is opened. Every value is also wrapped in a checksummed [`Frame`], so that
+//! damage after that point is detected too.
 
 use std::io;
 
 use redb::{ReadableDatabase, ReadableTable, StorageBackend, TableDefinition};
 
-use super::backend::GuardedFile;
+use super::backend::ManifestHeaderFile;
 use super::checksum::{Frame, NO_INDEX};
 use super::directory::{File, damage_error};
 use super::manifest::Manifest;
@@ -21,7 +22,7 @@ pub(super) const COMMITTED_KEY: &str = "committed";
 pub(super) const PURGED_KEY: &str = "purged";
 pub(super) const SNAPSHOT_KEY: &str = "snapshot";
 pub(super) const SNAPSHOT_ID_KEY: &str = "snapshot_id";
-/// The metadata key of the first journal round that is not in the database.
+/// The metadata key for the number of the first journal round whose writes are not yet in the database.
 pub(super) const JOURNAL_ROUND_KEY: &str = "journal_round";
 
 pub(super) struct Database {
@@ -36,7 +37,7 @@ impl Database {
         if !is_new && file.len()? == 0 {
             return Err(damage_error("the file is empty"));
         }
-        Ok(Database { redb: open_redb(GuardedFile::new(file, manifest.clone()), cache_bytes)?, log_id })
+        Ok(Database { redb: open_redb(ManifestHeaderFile::new(file, manifest.clone()), cache_bytes)?, log_id })
     }
 
     /// Applies `ops`, whose entries are frames, in one transaction, and records the next journal round.

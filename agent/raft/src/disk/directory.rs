@@ -32,7 +32,7 @@ pub(crate) enum Mode {
     Create,
 }
 
-/// Named files. A change of names is durable only after [`Directory::sync`].
+/// A set of named files. Creating, renaming or removing a file is durable only after [`Directory::sync`].
 pub(crate) trait Directory: Send + Sync {
     /// The path of a file, for messages.
     fn path(&self, name: &str) -> PathBuf;
@@ -125,7 +125,8 @@ pub(super) fn lock(path: &Path) -> Result<Dir, OpenError> {
 struct SystemDirectory {
     path: PathBuf,
     handle: fs::File,
-    /// The lock on the old database file. Versions before format 4 lock their database, not the directory.
+    /// The lock on the legacy database file. It is needed because lictor versions before disk format 4 lock their
+    /// database file, not the directory.
     _legacy_lock: Option<fs::File>,
 }
 
@@ -141,7 +142,7 @@ impl Directory for SystemDirectory {
             options.custom_flags(i32::try_from(flags.bits()).unwrap_or(0)).open(self.path(name))
         };
         let file = match mode {
-            // Not every file system supports direct I/O.
+            // Fall back to buffered I/O, because not every file system supports direct I/O.
             Mode::Direct => open(OFlags::DIRECT).or_else(|_| open(OFlags::empty())),
             Mode::Read | Mode::Write | Mode::Create => open(OFlags::empty()),
         };
@@ -165,14 +166,14 @@ impl Directory for SystemDirectory {
     }
 
     fn free_bytes(&self) -> u64 {
-        // Some FUSE file systems report no size.
+        // Some FUSE file systems report a size of 0. Treat their free space as unlimited.
         let stats = fstatvfs(&self.handle).ok().filter(|stats| stats.f_blocks > 0);
         stats.map_or(u64::MAX, |stats| stats.f_bavail.saturating_mul(stats.f_frsize))
     }
 
     fn drop_cache(&self) {
         for file in self.list().unwrap_or_default().iter().filter_map(|name| fs::File::open(self.path(name)).ok()) {
-            // This fails only for files that have no page cache.
+            // Ignore the error, because this call fails only for files that have no page cache.
             let _ = fadvise(&file, 0, None, Advice::DontNeed);
         }
     }

@@ -51,8 +51,8 @@ pub struct FileDisk {
 
 /// Defers [`Op::Committed`] until the next write that needs a sync anyway.
 ///
-/// The deferred op enters the queue together with that write, so it cannot overtake a queued truncation. Otherwise, a
-/// restart could apply entries that had been replaced.
+/// The deferred op enters the queue together with that write, so the op cannot overtake a queued truncation. If the op
+/// overtook a truncation, a restarted server could apply entries that had been replaced.
 #[derive(Debug, Default)]
 pub(super) struct PendingCommit(Mutex<Option<Op>>);
 
@@ -61,7 +61,8 @@ impl PendingCommit {
         self.0.lock()
     }
 
-    /// Returns `op` and the commit to write before it, or `None` if `op` is deferred.
+    /// Returns `op` together with any pending commit that must be written before `op`. Returns `None` if `op` itself is
+    /// deferred.
     pub(super) fn defer_or_attach_commit(&self, op: Op) -> Option<(Option<Op>, Op)> {
         match op {
             Op::Committed(_) => {
@@ -90,8 +91,8 @@ pub struct Tuning {
 }
 
 impl Default for Tuning {
-    /// Syncs without delay. The log is written sequentially and read from a ring buffer, so a cache over 2 MiB gains
-    /// nothing.
+    /// By default, writes are synced without delay. The cache is 2 MiB: a larger cache gains nothing, because the log
+    /// is written sequentially and read from a ring buffer.
     fn default() -> Self {
         Tuning { commit_pause: Duration::ZERO, cache_bytes: 2 << 20 }
     }
@@ -101,7 +102,7 @@ impl FileDisk {
     /// Opens the log under `data_dir`, creating or migrating it if necessary.
     ///
     /// # Errors
-    /// [`OpenError`]; no stored data was discarded.
+    /// Returns an [`OpenError`] if the log cannot be opened. A failed attempt discards no stored data.
     pub async fn open(data_dir: &Path) -> Result<Arc<Self>, OpenError> {
         Self::open_with(data_dir, Tuning::default(), OnDamage::Fail).await
     }
@@ -109,7 +110,7 @@ impl FileDisk {
     /// Opens the log as [`FileDisk::open`] does, with the given tuning and handling of damage.
     ///
     /// # Errors
-    /// The same as for [`FileDisk::open`].
+    /// Fails for the same reasons as [`FileDisk::open`].
     pub async fn open_with(data_dir: &Path, tuning: Tuning, on_damage: OnDamage) -> Result<Arc<Self>, OpenError> {
         let data_dir = data_dir.to_owned();
         Self::start(move || open::create_directory(&data_dir), tuning, on_damage).await
@@ -129,7 +130,7 @@ impl FileDisk {
                     run(writer, queue, tuning.commit_pause);
                 }
             }
-            // The caller may have stopped waiting.
+            // Ignore a send error, because the caller may have stopped waiting.
             Err(error) => drop(opened.send(Err(error))),
         });
         spawned.map_err(OpenError::Thread)?;
@@ -143,7 +144,7 @@ impl FileDisk {
         work: impl FnOnce(&mut Writer) -> T + Send + 'static,
     ) -> io::Result<T> {
         let (tx, rx) = oneshot::channel();
-        // The caller may have stopped waiting.
+        // Ignore a send error, because the caller may have stopped waiting.
         let request = Request::Read(Box::new(|writer| drop(tx.send(work(writer)))));
         self.requests.send(request).await.map_err(|_| disk_closed_error())?;
         rx.await.map_err(|_| disk_closed_error())
@@ -173,7 +174,7 @@ impl Disk for FileDisk {
             let Some((committed, op)) = self.committed.defer_or_attach_commit(op) else { return done.complete(Ok(())) };
             let size = u32::try_from(op.size_bytes()).unwrap_or(u32::MAX).min(QUEUE_BYTES_MAX);
             let _queued = Arc::clone(&self.queue_bytes).acquire_many_owned(size).await.ok();
-            // A closed disk drops the request, which reports a failure to its completion.
+            // If the disk is closed, the request is dropped. Dropping the request reports a failure through `done`.
             drop(self.requests.send(Request::Write { committed, op, done, _queued }).await);
         })
     }
@@ -195,7 +196,7 @@ impl Disk for FileDisk {
     }
 
     fn refresh(&self) -> BoxFuture<'_, ()> {
-        // A closed disk has nothing to refresh.
+        // Ignore the error from a closed disk, which has nothing to refresh.
         Box::pin(async { self.run_on_writer_thread(Writer::refresh).await.unwrap_or_default() })
     }
 
@@ -220,7 +221,7 @@ fn run(mut writer: Writer, mut queue: mpsc::Receiver<Request>, commit_pause: Dur
                 Request::Read(read) => read(&mut writer),
                 Request::Close(tx) => {
                     writer.close();
-                    // The caller may have stopped waiting.
+                    // Ignore a send error, because the caller may have stopped waiting.
                     return tx.send(()).unwrap_or_default();
                 }
             }

@@ -1,9 +1,9 @@
 //! The journal: a fixed-size file that makes a batch durable with one write and one sync.
 //!
 //! Each record starts in a new block, so an append never touches a block with an acknowledged record. When the file is
-//! full, the database takes its records and the next round starts at the first block. Every block is checksummed from
-//! the moment the file is created. The journal therefore ends at an intact block of an earlier round, and a zeroed
-//! block is never mistaken for unused space. [`scan`] decides between an interrupted append and damage.
+//! full, its records are moved to the database, and a new *round* of appends starts at the first block. Every block is
+//! checksummed from the moment the file is created. The journal therefore ends at an intact block of an earlier round,
+//! and a zeroed block is never mistaken for unused space. [`scan`] distinguishes an interrupted append from damage.
 //!
 //! ```text
 //! block: log ID (8 bytes), round (8), position (8), first block of the record (8), record length (8), payload, CRC-32
@@ -48,7 +48,8 @@ pub(super) struct Journal {
 }
 
 impl Journal {
-    /// Starts a round that has no block in the file yet.
+    /// Creates a journal whose first record will belong to `round`. The file must not contain any block of that round
+    /// yet.
     pub fn new(file: File, log_id: u64, round: u64) -> Journal {
         Journal { file, log_id, round, end: 0, buffer: Vec::new() }
     }
@@ -142,7 +143,7 @@ pub(super) struct Scan {
 /// Reads the records of `round`.
 ///
 /// # Errors
-/// Damage that one interrupted append cannot explain.
+/// Fails if the journal has damage that a single interrupted append cannot explain.
 pub(super) fn scan(file: &File, log_id: u64, round: u64) -> io::Result<Scan> {
     let mut scan = Scan::default();
     let (mut heads, mut record, mut end) = (Vec::new(), Vec::new(), 0);
@@ -172,8 +173,8 @@ pub(super) fn scan(file: &File, log_id: u64, round: u64) -> io::Result<Scan> {
             }
         }
     }
-    // The tail ends at the first intact block of an earlier round, because a complete record would have overwritten
-    // that block.
+    // The tail (the blocks after the last complete record) ends at the first intact block of an earlier round. A
+    // complete record would have overwritten that block.
     let tail = heads[end..].iter().take_while(|head| head.is_none_or(|head| head.round == round)).count();
     let partial = heads[end..].iter().flatten().find(|head| head.round == round);
     let expected = partial.map(|head| record_block_range(end, head.record_bytes).len());
@@ -268,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn records_from_other_journal_rounds_or_logs_are_ignored() {
+    fn a_scan_accepts_only_records_with_the_expected_log_id_and_round_number() {
         let mut journal = journal_with_three_records();
         journal.next_round();
         let ops = [Op::Truncate { from: 3 }, entry(3, 0), Op::Committed([1].into())];
@@ -279,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn zeroed_blocks_are_reported_as_damage_unless_an_interrupted_append_explains_them() {
+    fn zeroed_blocks_are_reported_as_damage_unless_they_look_like_a_torn_write() {
         let (torn, intact) = (Some((2, true)), Some((3, false)));
         let cases =
             [(0..1, None), (1..3, None), (3..4, torn), (2..5, torn), (4..6, None), (2..30, None), (6..99, intact)];

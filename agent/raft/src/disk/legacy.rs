@@ -73,7 +73,7 @@ impl LegacyDirectory {
                     Ok(whole)
                 })?),
             };
-        // Without a checksum, decoding is the only check.
+        // This snapshot has no checksum, so decoding it is the only way to detect damage.
         snapshot_data::decode(&*data)?;
         Ok(StoredSnapshot { record: read_meta(&self.redb, database::SNAPSHOT_KEY)?.unwrap_or_default(), data })
     }
@@ -84,7 +84,8 @@ impl LegacyDirectory {
             none_if_damaged(self.dir.open(journal::JOURNAL_FILE_NAME, Mode::Read).and_then(read))?.unwrap_or_default();
         let (mut at, mut expected, mut later) = (0, 0, Vec::new());
         while at < bytes.len() {
-            // A record of the next round shows that the database lost its last commit.
+            // This call also reads records of the next round. Such a record means that the database lost its last
+            // commit, so the record is added to `later` and the journal is reported as damaged.
             let Some((position, ops, size)) = read_journal_record(&bytes[at..], round) else {
                 at += 1;
                 continue;
@@ -134,7 +135,8 @@ fn open_without_modifying(dir: &Dir) -> io::Result<redb::Database> {
     let file = Overlay::new(dir.open(LEGACY_DATABASE_FILE_NAME, Mode::Read)?)?;
     let mut header = [0; HEADER_BYTES];
     file.read(0, &mut header)?;
-    // Without a two-phase commit, the last commit may be incomplete, and redb verifies it by itself.
+    // Force verification only if the last commit was a two-phase commit. Any other commit may be incomplete, so redb
+    // verifies the file anyway.
     if is_two_phase(&header) {
         force_verification_on_open(&mut header);
         file.write(0, &header)?;
@@ -142,7 +144,8 @@ fn open_without_modifying(dir: &Dir) -> io::Result<redb::Database> {
     open_redb(file, OFFLINE_CACHE_BYTES)
 }
 
-/// Reads a journal record of `round` or the next round: its round and number, its operations, and its size.
+/// Reads a journal record that belongs to `round` or to the next round. Returns the record's round and number, its
+/// operations, and its size.
 ///
 /// ```text
 /// record: CRC-32 of the rest (4 bytes), length of what follows (4), round (8), number (4), operations

@@ -1,4 +1,4 @@
-//! The manifest: the few facts that no other server can supply, stored twice.
+//! The manifest, which stores the few facts that no other server can supply. There are two copies of the manifest.
 //!
 //! Each copy is one block in its own file. An update writes and syncs one copy before it touches the other, so an
 //! intact copy always exists, and each copy by itself has every completed update.
@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 
-use super::RoleState;
+use super::DurableRoleState;
 use super::checksum::{CHECKSUM_BYTES, verify_and_strip_checksum, write_checksum};
 use super::directory::{BLOCK_BYTES, Dir, File, Mode, damage_error, none_if_damaged, read_at};
 use super::open::{BASE_FORMAT_VERSION, FORMAT_VERSION, OpenError, WithFileContext};
@@ -18,8 +18,8 @@ use super::rebuild::Phase;
 
 pub(super) const MANIFEST_FILE_NAMES: [&str; 2] = ["manifest-a", "manifest-b"];
 
-/// The maximum number of truncations in a lineage. With this limit, the truncation lists of both lineages always fit in
-/// the manifest's block.
+/// The maximum number of truncations that a `Lineage` records. With this limit, the manifest's two lineages always fit
+/// in one block.
 const TRUNCATIONS_MAX: usize = 96;
 
 /// The data stored in the manifest.
@@ -31,7 +31,7 @@ pub(super) struct ManifestContents {
     /// The number of updates so far.
     pub sequence: u64,
     pub vote: Option<Vec<u8>>,
-    pub standing: RoleState,
+    pub standing: DurableRoleState,
     /// The header of the database; see [`super::backend`].
     pub header: Vec<u8>,
     pub lineage: Lineage,
@@ -107,8 +107,8 @@ pub(super) fn missing_manifest_error(dir: &Dir) -> OpenError {
 pub(super) struct Manifest {
     contents: Arc<Mutex<ManifestContents>>,
     files: Arc<[File]>,
-    /// Whether further updates are rejected. A failed update may leave just one intact copy, and [`Manifest::store`]
-    /// must run to identify that copy.
+    /// Whether further updates are rejected. After a failed update, only one copy may be intact. The manifest must then
+    /// be reopened with [`Manifest::store`], which identifies the intact copy.
     is_closed: Arc<AtomicBool>,
 }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
 
-use super::{BoxFuture, Bytes, Completion, Disk, DiskState, Op, RoleState, StoredSnapshot};
+use super::{BoxFuture, Bytes, Completion, Disk, DiskState, DurableRoleState, Op, StoredSnapshot};
 
 /// The contents of a disk, as plain maps.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -17,7 +17,7 @@ pub struct Records {
     purged: Option<Bytes>,
     chunks: BTreeMap<(u64, u32), Bytes>,
     snapshot: Option<(u64, Bytes)>,
-    standing: RoleState,
+    standing: DurableRoleState,
 }
 
 impl Records {
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_replaces_the_previous_one() {
+    fn a_new_snapshot_replaces_the_old_snapshot() {
         let mut records = Records::default();
         let chunk = |id, number, text: &[u8]| Op::SnapshotChunk { id, number, bytes: text.into() };
         records.apply(chunk(3, 0, b"old"));

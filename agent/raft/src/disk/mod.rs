@@ -1,7 +1,8 @@
 //! Storage for the log, the vote and snapshots: the trait between Raft and a disk.
 //!
-//! A [`Disk`] accepts writes in order and reports when each is durable. [`mod@file`] stores them in files, [`memory`]
-//! in memory (`-dev`), and the simulator has a disk that crashes. `docs/storage.md` describes the fault model.
+//! A [`Disk`] accepts writes in order and reports when each write is durable. [`mod@file`] stores the writes in files,
+//! and [`memory`] keeps them in memory for `-dev`. The simulator provides a third disk, which can crash.
+//! `docs/storage.md` describes the fault model.
 //!
 //! ```text
 //! file (queue, thread) -> writer -> storage -+-> journal        the newest batches
@@ -49,18 +50,19 @@ pub use crate::record::Bytes;
 
 /// The facts about a server's role in the cluster that must survive even if its log is lost.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RoleState {
+pub struct DurableRoleState {
     /// The cluster ID; zero if unknown.
     pub cluster: u128,
-    /// Whether the cluster has other voters to repair from; `None` before the server is a member.
+    /// Whether the cluster has other voters, from which a damaged log can be restored. `None` until this server is a
+    /// member.
     pub has_other_voters: Option<bool>,
-    /// The index that a server which started empty must reach before it votes.
+    /// If the server started with an empty log, it must reach this index before it votes.
     pub required_index: u64,
     /// Whether acknowledged entries may be missing.
     pub integrity: Integrity,
 }
 
-/// Whether a log has every entry that its server acknowledged, from best to worst.
+/// Whether a log has every entry that its server acknowledged. The variants are ordered from best to worst.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Integrity {
     /// Nothing is missing.
@@ -89,7 +91,7 @@ pub enum Op {
     Purge {
         /// The last index to delete.
         up_to: u64,
-        /// The encoded log ID of that entry, which is retained.
+        /// The encoded log ID of the entry at `random_duration`. The disk keeps this ID after the purge.
         record: Bytes,
     },
     /// Replaces the vote.
@@ -97,10 +99,10 @@ pub enum Op {
     /// Replaces the committed log ID. The disk may defer this op until the next write, so that it never causes an extra
     /// flush.
     Committed(Bytes),
-    /// Writes a deferred committed log ID.
+    /// Writes the pending `Op::Committed`, if the disk has deferred one.
     Sync,
     /// Replaces the role state.
-    Standing(RoleState),
+    Standing(DurableRoleState),
     /// Raises the disk format to at least this version.
     Format(u8),
     /// Stores a chunk of the snapshot being written.
@@ -143,7 +145,7 @@ impl Completion {
         Completion(Some(Box::new(answer)))
     }
 
-    /// A completion without a receiver.
+    /// A completion that discards the result.
     pub fn detached() -> Self {
         Completion(None)
     }
@@ -167,7 +169,7 @@ impl Drop for Completion {
 /// Submits `op` and waits until it is durable.
 pub(crate) async fn write_durably(disk: &dyn Disk, op: Op) -> io::Result<()> {
     let (tx, rx) = oneshot::channel();
-    // The caller may have been dropped meanwhile.
+    // Ignore a send error, because the caller's future may have been dropped.
     disk.submit(op, Completion::new(move |result| drop(tx.send(result)))).await;
     rx.await.map_err(|_| disk_closed_error())?
 }
@@ -198,7 +200,7 @@ pub struct DiskState {
     /// The encoded snapshot metadata.
     pub snapshot: Option<Bytes>,
     /// The role state.
-    pub standing: RoleState,
+    pub standing: DurableRoleState,
 }
 
 /// The snapshot that was current at the time of a read. A newer one may replace it at any time.

@@ -23,8 +23,9 @@ pub const FORMAT_VERSION: u8 = format_for_level(HIGHEST_SUPPORTED_LEVEL);
 
 /// The disk format of a directory whose state has the feature level `level`.
 ///
-/// Each level after those of version 0.7 has its own format, with the same layout. A version that lacks the level
-/// therefore refuses the directory, instead of running on a state that it would misread.
+/// Each feature level that was introduced after lictor 0.7 has its own format number, although the file layout is the
+/// same. If a version of lictor does not support the level, it therefore refuses the directory instead of misreading
+/// the state.
 pub(crate) const fn format_for_level(level: Level) -> u8 {
     let supported = if level < HIGHEST_SUPPORTED_LEVEL { level } else { HIGHEST_SUPPORTED_LEVEL };
     BASE_FORMAT_VERSION + supported.saturating_sub(GATEWAYS) as u8
@@ -120,7 +121,7 @@ impl OpenError {
     }
 }
 
-/// Converts an error from opening the files again while the server runs.
+/// Converts an error that occurs when a running server reopens its files.
 impl From<OpenError> for io::Error {
     fn from(error: OpenError) -> io::Error {
         match error {
@@ -147,7 +148,7 @@ impl<T> WithFileContext<T> for io::Result<T> {
 pub(super) enum Layout {
     Empty,
     Legacy,
-    /// The current format, with its manifest unless both copies are lost.
+    /// The current format. Holds the manifest, or `None` if both copies of the manifest are lost.
     Current(Option<Box<ManifestContents>>),
 }
 
@@ -155,7 +156,7 @@ pub(super) fn detect_layout(dir: &Dir) -> Result<Layout, OpenError> {
     let names = dir.list().at(dir.path(""))?;
     let has = |wanted: &str| names.iter().any(|name| name == wanted);
     let is_current = has(database::DATABASE_FILE_NAME) || manifest::MANIFEST_FILE_NAMES.into_iter().any(has);
-    Ok(if is_current && !rebuild::is_uncommitted(dir).at(dir.path(""))? {
+    Ok(if is_current && !rebuild::has_uncommitted_migration(dir).at(dir.path(""))? {
         Layout::Current(manifest::read(dir)?.map(Box::new))
     } else if has(legacy::LEGACY_DATABASE_FILE_NAME) || names.iter().any(|name| rebuild::is_log_data_file(name)) {
         Layout::Legacy
@@ -171,7 +172,8 @@ pub(super) fn create_directory(data_dir: &Path) -> Result<Dir, OpenError> {
         let created = fs::create_dir_all(&path).and_then(|()| File::open(data_dir)?.sync_all());
         created.map_err(|source| OpenError::Io { file: path.clone(), source })?;
     }
-    // The log holds tokens and CA keys. Some file systems have no permissions, which must not stop the server.
+    // Restrict access to the directory, because the log holds tokens and CA keys. A failure does not stop the server,
+    // because some file systems do not support permissions.
     if let Err(error) = fs::set_permissions(&path, fs::Permissions::from_mode(0o700)) {
         tracing::warn!(directory = %path.display(), %error, "could not set the permissions of the Raft directory to 0700");
     }

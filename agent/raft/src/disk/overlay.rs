@@ -1,5 +1,5 @@
-//! A directory whose changes stay in memory. Opening the storage on this directory allows reads from a disk that
-//! accepts no writes.
+//! An overlay directory, which keeps all changes in memory. With an overlay, the storage can be opened and read even if
+//! the disk rejects writes.
 
 use std::collections::BTreeMap;
 use std::io;

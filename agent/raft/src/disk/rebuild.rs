@@ -1,8 +1,9 @@
 //! Replaces all files of the directory atomically: for the first start, migration, repair and salvage.
 //!
-//! The new files are written as `new.*`. Storing their manifest commits the change, and the manifest records the
-//! progress of the renames, so the next start finishes an interrupted rebuild. A migration commits one step later, when
-//! it replaces `raft.redb`: until then the previous version of lictor can still run on the directory.
+//! The new files are written as `new.*`. A rebuild is committed when the manifest of the new files is stored. The
+//! manifest records the progress of the renames, so the next start can finish an interrupted rebuild. A migration is
+//! committed one step later, when `raft.redb` is replaced. Until that step, the previous version of lictor can still
+//! run on the directory.
 
 use std::io;
 
@@ -94,14 +95,14 @@ impl Rebuild {
 }
 
 /// Whether a migration stopped before its commit. The manifest of such a migration must be ignored.
-pub(super) fn is_uncommitted(dir: &Dir) -> io::Result<bool> {
+pub(super) fn has_uncommitted_migration(dir: &Dir) -> io::Result<bool> {
     prefixed_directory(dir, NEW_FILE_PREFIX).has(legacy::LEGACY_DATABASE_FILE_NAME)
 }
 
 /// Opens the manifest, if there is one, after finishing or undoing an interrupted rebuild.
 pub(super) fn resume(dir: &Dir) -> Result<Option<Manifest>, OpenError> {
     let contents = manifest::read(dir)?;
-    if is_uncommitted(dir).at(dir.path(""))? {
+    if has_uncommitted_migration(dir).at(dir.path(""))? {
         dir.remove_where(&|name| manifest::MANIFEST_FILE_NAMES.contains(&name))
             .and_then(|()| dir.sync())
             .at(dir.path(""))?;
@@ -134,7 +135,7 @@ pub(super) fn is_log_data_file(name: &str) -> bool {
 
 fn finish(dir: &Dir, manifest: &Manifest) -> io::Result<()> {
     let install = |name: &str| dir.rename(&format!("{NEW_FILE_PREFIX}{name}"), name);
-    if is_uncommitted(dir)? {
+    if has_uncommitted_migration(dir)? {
         install(legacy::LEGACY_DATABASE_FILE_NAME)?;
         dir.sync()?;
     }

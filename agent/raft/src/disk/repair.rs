@@ -1,7 +1,7 @@
 //! Replaces damaged files: with an empty log that the cluster refills, or with the intact prefix of the log.
 //!
-//! Both kinds of repair keep the vote and set the damaged files aside. A member of a cluster is marked
-//! [`Integrity::Damaged`], which stops it from voting until it has caught up.
+//! Both kinds of repair keep the vote and set the damaged files aside. If the cluster has other voters, the log is
+//! marked [`Integrity::Damaged`], which stops the server from voting until it has caught up.
 
 use std::io;
 
@@ -13,7 +13,7 @@ use super::manifest::{Manifest, ManifestContents};
 use super::open::{OpenError, WithFileContext};
 use super::rebuild::{DAMAGED_FILE_PREFIX, Phase, Rebuild};
 use super::remains::SalvageableLog;
-use super::{Bytes, Integrity, Op, RoleState, StoredSnapshot};
+use super::{Bytes, DurableRoleState, Integrity, Op, StoredSnapshot};
 use crate::record::{decode_entry, decode_snapshot_head, decode_vote, encode_log_id, encode_vote};
 use crate::types::{LogId, Payload, SharedProposal, Vote};
 
@@ -42,7 +42,8 @@ impl SalvageReport {
         self.kept.map_or(0, |(_, index)| index + 1)
     }
 
-    /// Keeps an entry if the entry continues the intact prefix, or replaces the end of the prefix in a later term.
+    /// Counts an entry as kept if it directly follows the intact prefix. An entry also counts as kept if it has a later
+    /// term and replaces the last entries of the prefix.
     fn add(&mut self, bytes: &[u8]) -> io::Result<()> {
         let entry = decode_entry(bytes)?;
         if entry.log_id.index <= self.next_index() && Some(term_and_index(entry.log_id)) > self.kept {
@@ -62,8 +63,11 @@ impl SalvageReport {
         SalvageReport { lost: newest_index.filter(|last| *last >= first).map(|last| (first, last)), ..self }
     }
 
-    fn role_state_after_salvage(&self, before: RoleState) -> RoleState {
-        RoleState { integrity: if self.has_other_voters { Integrity::Damaged } else { Integrity::Intact }, ..before }
+    fn role_state_after_salvage(&self, before: DurableRoleState) -> DurableRoleState {
+        DurableRoleState {
+            integrity: if self.has_other_voters { Integrity::Damaged } else { Integrity::Intact },
+            ..before
+        }
     }
 }
 
@@ -73,7 +77,8 @@ fn term_and_index(id: LogId) -> (u64, u64) {
 
 /// Replaces the log with an empty log. `old` is the previous manifest; `None` if that manifest is lost.
 pub(super) fn reset(dir: &Dir, old: Option<&ManifestContents>) -> Result<Manifest, OpenError> {
-    let standing = RoleState { integrity: Integrity::Damaged, ..old.map(|old| old.standing).unwrap_or_default() };
+    let standing =
+        DurableRoleState { integrity: Integrity::Damaged, ..old.map(|old| old.standing).unwrap_or_default() };
     commit(dir, Rebuild::begin(dir)?, old, standing)
 }
 
@@ -126,13 +131,13 @@ fn commit(
     dir: &Dir,
     mut rebuild: Rebuild,
     old: Option<&ManifestContents>,
-    standing: RoleState,
+    standing: DurableRoleState,
 ) -> Result<Manifest, OpenError> {
     let vote = recover_vote(dir, old).at(dir.path(""))?.map(Op::Vote);
     rebuild.storage.write(vote.into_iter().chain([Op::Standing(standing)])).at(dir.path(""))?;
     match old {
-        // An earlier repair is unfinished. Keep the files that it set aside, which may be the last copy. Discard the
-        // current files, which came from a leader.
+        // An earlier repair is unfinished. Keep the files that were set aside by that repair, because they may be the
+        // last copy of the data. Discard the current files, whose contents came from a leader.
         Some(old) if old.standing.integrity == Integrity::Damaged => {
             rebuild.commit(Phase::Discard, old.set_aside.clone())
         }
@@ -166,7 +171,10 @@ pub(super) fn salvage_legacy(dir: &Dir, apply: bool) -> Result<SalvageReport, Op
     if apply && plan.kept.is_some() {
         let mut rebuild = Rebuild::begin(dir)?;
         legacy.copy_to(&mut rebuild).at(dir.path(""))?;
-        rebuild.storage.write([Op::Standing(plan.role_state_after_salvage(RoleState::default()))]).at(dir.path(""))?;
+        rebuild
+            .storage
+            .write([Op::Standing(plan.role_state_after_salvage(DurableRoleState::default()))])
+            .at(dir.path(""))?;
         rebuild.commit_migration(Phase::SetAside)?;
     }
     Ok(plan)
@@ -180,7 +188,8 @@ fn find_legacy_intact_prefix(legacy: &LegacyDirectory) -> io::Result<SalvageRepo
     legacy.entries()?.try_for_each(|entry| plan.add(&entry?.1))?;
     entries(&legacy.journaled).try_for_each(|(_, bytes)| plan.add(bytes))?;
     let lost = || legacy.gap.iter().flat_map(|(_, ops)| entries(ops));
-    // The cluster may have grown after the gap in the journal.
+    // Take `has_other_voters` from all entries, including the lost ones, because voters may have been added after the
+    // gap in the journal.
     let mut whole = plan.clone();
     lost().try_for_each(|(_, bytes)| whole.add(bytes))?;
     plan.has_other_voters = whole.has_other_voters;

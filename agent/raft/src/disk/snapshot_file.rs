@@ -1,7 +1,7 @@
 //! Snapshot files, written once and verified chunk by chunk whenever they are read.
 //!
-//! The database names the current snapshot file. The file's trailer also describes the snapshot, so salvage needs no
-//! database. Only the encoded state is sent to other servers.
+//! The database records which snapshot file is current. Each file also describes its snapshot in a trailer, so salvage
+//! does not need the database. Only the encoded state is sent to other servers, without the trailer.
 //!
 //! ```text
 //! raft/snapshot-INDEX: encoded state, trailer, CRC-32 of the trailer (4 bytes), length of those two (4)

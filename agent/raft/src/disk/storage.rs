@@ -1,8 +1,9 @@
-//! The open files of a server, and the order in which a batch reaches them.
+//! The open Raft files of a server. This module determines the order in which a batch is written to those files.
 //!
-//! Small batches go to the journal. A checkpoint moves them to the database: when the journal is full, before the log
-//! is read, with snapshots and purges, and at start and shutdown. Everything here blocks; [`super::file`] runs it on a
-//! thread. After an error the storage must be abandoned, unless only a snapshot chunk failed.
+//! Small batches go to the journal, and a checkpoint moves them to the database. A checkpoint runs when the journal is
+//! full, before the log is read, on every snapshot or purge, and at startup and shutdown. Everything here blocks;
+//! [`super::file`] runs this code on a dedicated thread. After an error the storage must be abandoned, unless only a
+//! snapshot chunk failed.
 
 use std::io;
 
@@ -17,8 +18,8 @@ use super::snapshot_file::{self, SnapshotFile};
 use super::{Bytes, DiskState, Integrity, Op, StoredSnapshot};
 use crate::record::decode_log_id;
 
-/// The size above which the database is compacted after a purge. A smaller database would soon be filled again by the
-/// same load.
+/// The size above which the database is compacted after a purge. Compacting a smaller database gains little, because
+/// the same workload would soon fill the freed space again.
 const COMPACTION_THRESHOLD_BYTES: u64 = 64 << 20;
 
 /// The page cache size for migration, verification and salvage, in bytes.
@@ -76,7 +77,8 @@ impl Storage {
                 "discarded the last record of the Raft journal because it is unreadable. This is normal after a \
                  power failure; otherwise, check the disk"
             );
-            // Record the torn tail before the unreadable blocks, which are the only evidence, are overwritten.
+            // Record the torn tail in the manifest now, because the unreadable blocks are the only evidence of it and
+            // are about to be overwritten.
             let mark = |ManifestContents { standing, .. }: &mut ManifestContents| {
                 standing.integrity = standing.integrity.max(Integrity::TornTail);
             };
@@ -132,7 +134,7 @@ impl Storage {
                 Op::SnapshotChunk { id, number, bytes } => self.write_chunk(id, number, &bytes)?,
                 Op::Snapshot { id, ref record } => {
                     let draft = self.draft.take().filter(|(of, _)| *of == id);
-                    // The draft is gone if the files were reopened after its last chunk.
+                    // The draft is missing if the storage was reopened after the snapshot's last chunk was written.
                     let (_, draft) = draft.ok_or_else(|| io::Error::other(format!("snapshot {id} has no chunks")))?;
                     // Make the snapshot file durable before the database refers to it.
                     draft.publish(&self.dir, id, record)?;
@@ -201,15 +203,15 @@ impl Storage {
         ))
     }
 
-    /// The index after the last entry of a storage that was just opened.
+    /// Returns the index after the last entry. Call this only on a storage that was just opened.
     pub(crate) fn end_index(&self) -> io::Result<u64> {
         let purged =
             self.database.last_purged_log_id()?.map(|record| decode_log_id("purged log id", &record)).transpose()?;
         Ok(self.database.last_index()?.or(purged.map(|id| id.index)).map_or(0, |last| last + 1))
     }
 
-    /// Compacts the database after a purge, when the log is short. Does so only if this is the first purge, the file is
-    /// large, or disk space is short.
+    /// Compacts the database if this is the first purge since the log was opened, if the file is large, or if disk
+    /// space is low. Call this after a purge, because the log is short at that time.
     pub fn shrink(&mut self) -> io::Result<()> {
         let size = self.dir.open(database::DATABASE_FILE_NAME, Mode::Read).and_then(|file| file.len());
         let size_max = COMPACTION_THRESHOLD_BYTES.min(self.dir.free_bytes() / 16);

@@ -57,7 +57,7 @@ impl Inspection {
                     ),
                 ))]
             }
-            Layout::Current(Some(contents)) => verify_current(dir, *contents)?,
+            Layout::Current(Some(contents)) => verify_current_layout(dir, *contents)?,
         };
         let finding = |result| match result {
             Err(OpenError::Damaged { file, why }) => Ok((file, Finding::Damaged(why))),
@@ -69,7 +69,7 @@ impl Inspection {
     /// Finds the intact prefix of a damaged log. If `apply` is set and a prefix exists, that prefix replaces the log.
     ///
     /// # Errors
-    /// [`OpenError`]. The log is either unchanged or salvaged.
+    /// Returns an [`OpenError`] on failure. After an error, the log is either unchanged or completely salvaged.
     pub fn salvage(&self, apply: bool) -> Result<SalvageReport, OpenError> {
         if apply {
             rebuild::resume(&self.dir)?;
@@ -77,7 +77,8 @@ impl Inspection {
         match detect_layout(&self.dir)? {
             Layout::Empty => Ok(SalvageReport::default()),
             Layout::Legacy => match repair::salvage_legacy(&self.dir, apply) {
-                // Entries of older formats cannot be verified without their database.
+                // Report that nothing can be kept, because entries of older formats cannot be verified without their
+                // database.
                 Err(OpenError::Damaged { .. }) => Ok(SalvageReport::default()),
                 other => other,
             },
@@ -102,7 +103,7 @@ fn verify_legacy(dir: &Dir) -> FileResult {
     }
 }
 
-fn verify_current(dir: &Dir, contents: ManifestContents) -> Result<Vec<FileResult>, OpenError> {
+fn verify_current_layout(dir: &Dir, contents: ManifestContents) -> Result<Vec<FileResult>, OpenError> {
     let mut results = Vec::new();
     let mut add = |name: &str, result: std::io::Result<Finding>| {
         results.push(result.map(|finding| (dir.path(name), finding)).at(dir.path(name)));
@@ -131,7 +132,8 @@ fn verify_current(dir: &Dir, contents: ManifestContents) -> Result<Vec<FileResul
         Ok((database.journal_round()?, database.snapshot_id()?))
     });
     match database {
-        // Only the database records which journal round and which snapshot are current.
+        // Skip the journal and the snapshot, because only the database records which journal round and which snapshot
+        // are current.
         Err(error) => add(database::DATABASE_FILE_NAME, Err(error)),
         Ok((round, snapshot)) => {
             add(database::DATABASE_FILE_NAME, Ok(Finding::Intact));

@@ -15,15 +15,16 @@ use super::storage::Storage;
 use super::{Completion, Health, Op, overlay, snapshot_file};
 
 /// The free space that a database transaction needs in addition to its entries.
-const TRANSACTION_BYTES: u64 = 128 << 10;
+const TRANSACTION_OVERHEAD_BYTES: u64 = 128 << 10;
 
-/// The maximum number of refreshes between two attempts to resume writes. The first limit applies while the disk has
-/// enough free space for the batch, and the second otherwise.
-const RESUME_BACKOFF_REFRESHES_MAX: (u32, u32) = (8, 64);
+/// The maximum number of `refresh` calls between two attempts to resume writes. The first limit applies while the disk
+/// has enough free space for the batch, and the second limit applies otherwise.
+const REFRESHES_BETWEEN_RETRIES_MAX: (u32, u32) = (8, 64);
 
 enum StorageState {
     Writable(Storage),
-    /// Writes are suspended. Holds the storage on the overlay, once a read has needed it.
+    /// Writes are suspended. The variant holds a `Storage` for reads, which the first read opens on an in-memory
+    /// overlay of the files.
     Suspended(Option<Storage>),
     Failed(io::ErrorKind, String),
 }
@@ -33,11 +34,12 @@ pub(super) struct Writer {
     batch: Vec<Op>,
     batch_bytes: usize,
     waiting: Vec<Completion>,
-    /// The number of further batches in which concurrent writers are expected.
+    /// The number of upcoming batches for which `expects_concurrent_writes` stays true.
     busy_batches: u8,
     /// The index after the last entry that is known to be durable.
     durable_end: u64,
-    /// The number of refreshes since the last attempt to resume writes, and the number that the next attempt waits for.
+    /// The number of `refresh` calls since the last attempt to resume writes, and the number of calls required before
+    /// the next attempt.
     backoff: (u32, u32),
     cache_bytes: usize,
     health: Arc<Health>,
@@ -46,7 +48,7 @@ pub(super) struct Writer {
 }
 
 impl Writer {
-    /// Opens the files. If only writing to them fails, the writer starts suspended.
+    /// Opens the files. If the files can be read but not written, the writer starts with writes suspended.
     pub fn open(dir: Dir, cache_bytes: usize, on_damage: OnDamage) -> Result<Writer, OpenError> {
         snapshot_file::remove_draft(&dir);
         let health = Arc::new(Health::default());
@@ -106,8 +108,9 @@ impl Writer {
         }
     }
 
-    /// Writes a snapshot op. While writes are suspended, the op fails instead of waiting; the log still has all of the
-    /// snapshot's data. A failure frees the snapshot's disk space.
+    /// Writes a snapshot op. While writes are suspended, the op fails instead of waiting. No data is lost, because the
+    /// log still has all of the snapshot's data. If the write fails, the unfinished snapshot is discarded to free its
+    /// disk space.
     fn write_snapshot(&mut self, op: Op) -> io::Result<()> {
         self.flush();
         let is_chunk = matches!(op, Op::SnapshotChunk { .. });
@@ -194,13 +197,13 @@ impl Writer {
         self.health.set_free_bytes(free_bytes);
         let StorageState::Suspended(view) = &mut self.files else { return };
         // Retry rarely while the disk lacks free space, because each attempt reads all files and writes to them.
-        let has_space = free_bytes >= 2 * self.batch_bytes as u64 + TRANSACTION_BYTES;
+        let has_space = free_bytes >= 2 * self.batch_bytes as u64 + TRANSACTION_OVERHEAD_BYTES;
         let (refreshes, wanted) = (self.backoff.0 + 1, self.backoff.1);
-        if refreshes < if has_space { wanted } else { RESUME_BACKOFF_REFRESHES_MAX.1 } {
+        if refreshes < if has_space { wanted } else { REFRESHES_BETWEEN_RETRIES_MAX.1 } {
             self.backoff.0 = refreshes;
             return;
         }
-        (self.backoff, *view) = ((0, (2 * wanted).min(RESUME_BACKOFF_REFRESHES_MAX.0)), None);
+        (self.backoff, *view) = ((0, (2 * wanted).min(REFRESHES_BETWEEN_RETRIES_MAX.0)), None);
         match self.reopen() {
             Ok(storage) => self.files = StorageState::Writable(storage),
             Err(error) => self.suspend("reopen", &error),
@@ -219,7 +222,8 @@ impl Writer {
             return Err(damage_error("the files have been removed"));
         }
         let storage = open::open(&self.dir, self.cache_bytes, OnDamage::Fail)?;
-        // Any prefix of the batch may have been written.
+        // Some of the batch's ops, including truncations, may have reached the disk before the failure. Compute where
+        // the log would end after each op, and require only that the stored log reaches the lowest of these indexes.
         let ends = self.batch.iter().scan(self.durable_end, |end, op| {
             *end = end_index_after(*end, op);
             Some(*end)
@@ -260,7 +264,7 @@ impl Writer {
     pub fn close(mut self) {
         self.flush();
         if let StorageState::Writable(storage) = self.files {
-            // If closing fails, the journal still has every acknowledged write.
+            // Ignore an error from closing, because the journal still has every acknowledged write.
             drop(storage.close());
         }
     }

@@ -88,7 +88,7 @@ async fn the_ring_buffer_size_limit_includes_per_entry_overhead() {
 }
 
 #[tokio::test]
-async fn a_batch_of_entries_is_limited_in_size_whether_it_is_read_from_memory_or_from_disk() {
+async fn entry_batches_from_memory_and_from_disk_are_limited_in_size() {
     let mut log = filled_log().await;
 
     for from in 1..=8 {

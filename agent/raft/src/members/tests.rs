@@ -178,7 +178,7 @@ async fn a_partitioned_leader_is_replaced_and_rejoins_as_a_follower() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn moved_servers_elect_a_leader_once_they_learn_the_new_addresses() {
+async fn relocated_servers_elect_a_leader_after_learning_the_new_addresses() {
     let wires = Arc::<TestNetwork>::default();
     let servers = wires.start_three_servers().await;
     wires.moved.lock().unwrap().extend(["a", "b", "c"].map(|id| (id.to_owned(), moved_server(id).address)));
@@ -233,7 +233,7 @@ async fn two_servers_that_swap_addresses_remain_voters() {
 
 /// A wiped server keeps its old ID when the node ID is set in the configuration.
 #[tokio::test(start_paused = true)]
-async fn a_wiped_server_with_its_old_id_does_not_help_elect_a_stale_leader() {
+async fn a_wiped_server_does_not_help_elect_a_stale_leader_after_rejoining_with_the_same_id() {
     let wires = Arc::<TestNetwork>::default();
     let servers = wires.start_three_servers().await;
     let ids = [0, 1, 2].map(|place| id_of(&servers[place].0));
@@ -440,7 +440,7 @@ async fn leadership_is_transferred_on_request() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_transfer_to_an_unreachable_server_fails_and_keeps_the_leader() {
+async fn a_leadership_transfer_fails_and_changes_nothing_if_the_target_is_unreachable() {
     let wires = Arc::<TestNetwork>::default();
     let servers = wires.start_three_servers().await;
     let (leader, to) = (&servers[0].0, id_of(&servers[2].0));
@@ -454,7 +454,7 @@ async fn a_transfer_to_an_unreachable_server_fails_and_keeps_the_leader() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_first_leader_votes_for_its_successor_while_the_third_server_is_down() {
+async fn a_leadership_transfer_succeeds_with_the_first_leaders_vote_while_the_third_server_is_down() {
     let wires = Arc::<TestNetwork>::default();
     let servers = wires.start_three_servers().await;
     let [first, successor, down] = [0, 1, 2].map(|place| &servers[place].0);

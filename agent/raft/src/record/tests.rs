@@ -6,10 +6,10 @@ use agent_core::state::{Command, Proposal};
 use super::*;
 
 fn membership() -> Membership {
-    membership_of(0)
+    membership_with_cluster_id(0)
 }
 
-fn membership_of(cluster: u128) -> Membership {
+fn membership_with_cluster_id(cluster: u128) -> Membership {
     let address = "10.0.0.1:8300".parse().unwrap();
     let node = ServerNode { id: "adf4".into(), node: "n1".into(), address, cluster };
     Membership::new(vec![BTreeSet::from([3])], BTreeMap::from([(3, node)])).unwrap()
@@ -31,7 +31,7 @@ fn the_binary_encoding_of_records_is_stable() {
     let entry = Entry { log_id: log_id(2, 300), payload: Payload::Membership(membership()) };
     let servers = b"\x01\x03\x04adf4\x02n1\x00\x0a\x00\x00\x01\xec\x40";
     assert_eq!(*encode_entry(&entry), [&[1, 2, 172, 2, 2, 1, 1, 3], servers.as_slice()].concat());
-    let entry = Entry { log_id: log_id(2, 300), payload: Payload::Membership(membership_of(300)) };
+    let entry = Entry { log_id: log_id(2, 300), payload: Payload::Membership(membership_with_cluster_id(300)) };
     assert_eq!(*encode_entry(&entry), [&[1, 2, 172, 2, 2, 1, 1, 3], servers.as_slice(), &[172, 2]].concat());
     let meta = SnapshotMeta {
         last_log_id: Some(log_id(2, 300)),
@@ -42,8 +42,8 @@ fn the_binary_encoding_of_records_is_stable() {
 }
 
 #[test]
-fn records_round_trip() {
-    let memberships = [membership(), membership_of(u128::MAX)].map(Payload::Membership);
+fn records_are_unchanged_after_encoding_and_decoding() {
+    let memberships = [membership(), membership_with_cluster_id(u128::MAX)].map(Payload::Membership);
     for payload in [Payload::Blank, put_entry().payload].into_iter().chain(memberships) {
         let entry = Entry { log_id: log_id(9, 1 << 40), payload };
         assert_eq!(decode_entry(&encode_entry(&entry)).unwrap(), entry);
@@ -55,7 +55,7 @@ fn records_round_trip() {
 }
 
 #[test]
-fn truncated_or_newer_records_are_rejected() {
+fn a_record_is_rejected_if_it_is_truncated_or_has_a_newer_version() {
     let whole = encode_entry(&put_entry());
     for cut in 0..whole.len() {
         assert!(decode_entry(&whole[..cut]).is_err(), "cut at {cut}");

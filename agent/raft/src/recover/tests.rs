@@ -42,8 +42,8 @@ async fn write(disk: &FileDisk, op: Op) {
     done.await.unwrap().unwrap();
 }
 
-/// Creates the disk of server `a`, one of three servers, which followed `b` in term 3. The last entry of `a` is not
-/// known to be committed.
+/// Creates the disk of server `a` in a three-server cluster where `b` was the leader in term 3. The last entry of `a`
+/// is not known to be committed.
 async fn survivor_disk(dir: &Path) -> Arc<FileDisk> {
     let disk = FileDisk::open(dir).await.unwrap();
     let payloads =

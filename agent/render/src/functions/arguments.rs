@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use crate::language::{FunctionError, Text, Value};
 
-/// The arguments of a call. A function reads only the arguments that its table entry declares.
+/// The arguments of a call. A function must read only the arguments that its entry in the function table declares.
 pub struct Arguments<'a>(pub &'a [Value]);
 
 impl<'a> Arguments<'a> {

@@ -21,14 +21,14 @@ static KV_PAIR_SHAPE: Shape = Shape { name: "memkv.KVPair", fields: &["Key", "Va
 static SRV_RECORD_SHAPE: Shape = Shape { name: "*net.SRV", fields: &["Target", "Port", "Priority", "Weight"] };
 
 pub const FUNCTIONS: &[Function] = &[
-    function("add", 2, |_, given| calculate(given, i64::wrapping_add)),
+    function("add", 2, |_, given| apply_integer_operation(given, i64::wrapping_add)),
     function("atoi", 1, |_, given| Ok(Value::Int(go::atoi(&given.text(0)?)?))),
     function("base", 1, |_, given| Ok(Value::from(path_base_name(&given.text(0)?)))),
     function("base64Decode", 1, |_, given| Ok(Value::from(go::base64::decode(given.bytes(0)?.bytes())?))),
     function("contains", 2, |_, given| Ok(Value::Bool(given.text(0)?.contains(&*given.text(1)?)))),
     function("datetime", 0, |scope, _| Ok(Value::Time(scope.host.now_ms()))),
     function("dir", 1, |_, given| Ok(Value::from(path_directory(&given.text(0)?)))),
-    function("div", 2, |_, given| divide(given, i64::wrapping_div)),
+    function("div", 2, |_, given| apply_integer_division(given, i64::wrapping_div)),
     function("exists", 1, |scope, given| Ok(Value::Bool(scope.keys.contains_key(&*given.text(0)?)))),
     function("fileExists", 1, |scope, given| Ok(Value::Bool(scope.host.file_exists(&given.text(0)?)))),
     function("get", 1, |scope, given| {
@@ -105,8 +105,8 @@ pub const FUNCTIONS: &[Function] = &[
         }
         Ok(Value::map(entries))
     }),
-    function("mod", 2, |_, given| divide(given, i64::wrapping_rem)),
-    function("mul", 2, |_, given| calculate(given, i64::wrapping_mul)),
+    function("mod", 2, |_, given| apply_integer_division(given, i64::wrapping_rem)),
+    function("mul", 2, |_, given| apply_integer_operation(given, i64::wrapping_mul)),
     function("parseBool", 1, |_, given| {
         let text = given.text(0)?;
         match parse_bool(&text) {
@@ -118,7 +118,8 @@ pub const FUNCTIONS: &[Function] = &[
         let count = usize::try_from(given.integer(3)?).unwrap_or(usize::MAX);
         Ok(Value::from(replace_occurrences(&given.text(0)?, &given.text(1)?, &given.text(2)?, count)?))
     }),
-    // confd does not reverse lists of pairs, despite its documentation.
+    // If the list holds KV pairs, return it unchanged. confd does the same, although its documentation says that such
+    // lists are reversed.
     function("reverse", 1, |_, given| match given.list(0)? {
         [Value::Record(_), ..] => Ok(given.value(0).clone()),
         items => Ok(Value::list(items.iter().rev().cloned())),
@@ -147,7 +148,7 @@ pub const FUNCTIONS: &[Function] = &[
             false => Value::string_list(text.split(&*separator)),
         })
     }),
-    function("sub", 2, |_, given| calculate(given, i64::wrapping_sub)),
+    function("sub", 2, |_, given| apply_integer_operation(given, i64::wrapping_sub)),
     function("trimSuffix", 2, |_, given| {
         let text = given.text(0)?;
         Ok(Value::from(text.strip_suffix(&*given.text(1)?).unwrap_or(&text)))
@@ -226,19 +227,19 @@ fn kv_pair_value(key: &str, value: &Text) -> Value {
     Value::record(&KV_PAIR_SHAPE, vec![Value::from(key), Value::Text(value.clone())])
 }
 
-fn calculate(given: &Arguments<'_>, with: fn(i64, i64) -> i64) -> Result<Value, FunctionError> {
+fn apply_integer_operation(given: &Arguments<'_>, with: fn(i64, i64) -> i64) -> Result<Value, FunctionError> {
     Ok(Value::Int(with(given.integer(0)?, given.integer(1)?)))
 }
 
-fn divide(given: &Arguments<'_>, with: fn(i64, i64) -> i64) -> Result<Value, FunctionError> {
+fn apply_integer_division(given: &Arguments<'_>, with: fn(i64, i64) -> i64) -> Result<Value, FunctionError> {
     match given.integer(1)? {
         0 => Err("runtime error: integer divide by zero".into()),
-        _ => calculate(given, with),
+        _ => apply_integer_operation(given, with),
     }
 }
 
-/// Returns the names directly under a directory. `only_folders` omits names without children. As in confd, the root has
-/// no subdirectories.
+/// Returns the names directly under a directory. If `only_folders` is set, names without children are omitted. As in
+/// confd, no subdirectories are listed for the root directory.
 fn child_names(scope: &Scope<'_>, folder: &str, only_folders: bool) -> BTreeSet<String> {
     let folder = clean_path(folder);
     let start = if folder == "/" { folder.clone() } else { format!("{folder}/") };

@@ -53,7 +53,7 @@ impl ForEach {
         let (mut files, mut paths) = (Vec::new(), BTreeSet::new());
         let mut output = MemoryCharge::default();
         for element in elements {
-            // A file's contents must not depend on the files rendered before it.
+            // Clear the scratch storage, so that a file's contents do not depend on the files rendered before it.
             scope.scratch.clear();
             let path = self.destination.run(&element, missing_key, scope)?;
             let path = String::from_utf8_lossy(&path).into_owned();
@@ -109,11 +109,11 @@ impl Functions for ElementCollector<'_, '_> {
     }
 }
 
-static ELEMENT: Shape = Shape { name: "element", fields: &["Key", "Value"] };
+static ELEMENT_SHAPE: Shape = Shape { name: "element", fields: &["Key", "Value"] };
 
 /// Returns a list's items, or a map's entries as key-value records.
 fn elements(given: &Value) -> Result<Vec<Value>, FunctionError> {
-    let of_map = |(key, value): (&Key, &Value)| Value::record(&ELEMENT, vec![key.value(), value.clone()]);
+    let of_map = |(key, value): (&Key, &Value)| Value::record(&ELEMENT_SHAPE, vec![key.value(), value.clone()]);
     match given {
         Value::Absent | Value::Nil => Ok(Vec::new()),
         Value::List(items) => Ok(items.to_vec()),

@@ -83,7 +83,8 @@ pub fn encode_hex(bytes: &[u8]) -> Value {
     Value::from(bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>())
 }
 
-/// Parses `text` with `read`. An empty string, as seen before data has arrived, yields `empty`.
+/// Parses `text` with `read`. Returns `empty` for an empty string, because a template sees empty strings until its data
+/// has arrived.
 fn parse_or_default(
     text: &str,
     empty: Value,

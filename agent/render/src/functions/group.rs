@@ -11,7 +11,7 @@ use crate::answer::{field_text, worst_status};
 use crate::language::{FunctionError, Key, Map, Record, Value, format_value};
 
 pub const FUNCTIONS: &[Function] = &[
-    // A method on an instance's list of checks.
+    // The `AggregatedStatus` method of a service instance's list of health checks.
     function("[].AggregatedStatus", 1, |_, given| {
         let checks = given.list(0)?.iter().map(|check| (field_text(check, "CheckID"), field_text(check, "Status")));
         Ok(Value::from(worst_status(checks)))
@@ -31,10 +31,10 @@ pub const FUNCTIONS: &[Function] = &[
         })
     }),
     function("contains", 2, |_, given| Ok(Value::Bool(contains_value(given.value(1), given.value(0))))),
-    function("containsAll", 2, |_, given| decide_by_contained_count(given, |found, all| found == all)),
-    function("containsAny", 2, |_, given| decide_by_contained_count(given, |found, _| found > 0)),
-    function("containsNone", 2, |_, given| decide_by_contained_count(given, |found, _| found == 0)),
-    function("containsNotAll", 2, |_, given| decide_by_contained_count(given, |found, all| found < all)),
+    function("containsAll", 2, |_, given| test_contained_item_count(given, |found, all| found == all)),
+    function("containsAny", 2, |_, given| test_contained_item_count(given, |found, _| found > 0)),
+    function("containsNone", 2, |_, given| test_contained_item_count(given, |found, _| found == 0)),
+    function("containsNotAll", 2, |_, given| test_contained_item_count(given, |found, all| found < all)),
     function("explode", 1, |_, given| {
         let mut tree = KeyTree::default();
         for pair in given.list(0)? {
@@ -166,7 +166,7 @@ fn contains_value(whole: &Value, part: &Value) -> bool {
 
 /// Counts how many items of the first argument (a list) occur in the second argument. Passes the count and the list's
 /// length to `decide`.
-fn decide_by_contained_count(given: &Arguments<'_>, decide: fn(usize, usize) -> bool) -> Result<Value, FunctionError> {
+fn test_contained_item_count(given: &Arguments<'_>, decide: fn(usize, usize) -> bool) -> Result<Value, FunctionError> {
     let wanted = given.list(0)?;
     let found = wanted.iter().filter(|item| contains_value(given.value(1), item)).count();
     Ok(Value::Bool(decide(found, wanted.len())))

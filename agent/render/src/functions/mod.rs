@@ -1,6 +1,6 @@
 //! The template functions of consul-template and confd, one file per family.
 //!
-//! Each family is a table of functions. [`Scope`] holds their inputs and state during a render.
+//! Each family is a table of functions. [`Scope`] holds the functions' inputs and state during a render.
 
 mod arguments;
 mod confd;
@@ -146,7 +146,8 @@ impl Host for NullHost {
     fn print(&self, _: &[u8]) {}
 }
 
-/// An additional file that a template writes, once all its dependencies are available.
+/// An additional file that a template writes. The file is written only once all of the template's dependencies are
+/// available.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FileToWrite {
     /// The file path.
@@ -168,7 +169,7 @@ pub struct FileToWrite {
 pub struct Rendering {
     /// The rendered output. Valid only if no dependency is missing.
     pub printed: Vec<u8>,
-    /// With `for_each`: the path and contents of each file, instead of `printed`.
+    /// The path and contents of each output file, if the template uses `for_each`. In that case, `printed` is empty.
     pub each: Option<Vec<(String, Vec<u8>)>>,
     /// All dependencies that were read.
     pub used: BTreeSet<Dependency>,
@@ -176,7 +177,8 @@ pub struct Rendering {
     pub missing: BTreeSet<Dependency>,
     /// Files to be written.
     pub files: Vec<FileToWrite>,
-    /// The certificate that is the only missing dependency, and the files that may contain it from an earlier run.
+    /// A certificate dependency, and the files in which an earlier run may have stored that certificate. Set only if
+    /// the certificate is the sole missing dependency.
     pub certificate_files: Option<(Dependency, CertificateFiles)>,
 }
 
@@ -191,7 +193,8 @@ pub struct Options {
     pub sandbox: String,
     /// Whether the Vault functions are available.
     pub has_vault: bool,
-    /// Whether to omit values from error messages, even before the template has read from Vault.
+    /// Whether to always omit values from error messages. Otherwise, values are omitted only after the template has
+    /// called a Vault function.
     pub hides_values: bool,
     /// The template's destination, which identifies its `pkiCert` certificates.
     pub destination: String,
@@ -202,8 +205,8 @@ pub struct Options {
 /// Renders a template with the dependency values fetched so far.
 ///
 /// # Errors
-/// The template failed. While a dependency is missing, a failure counts as not ready instead, so templates need not
-/// guard against data that has not arrived.
+/// The template failed. While a dependency is missing, a failure is reported as an incomplete render instead of an
+/// error, so templates need not guard against data that has not arrived.
 pub fn render(
     template: &Template,
     for_each: Option<&ForEach>,
@@ -221,7 +224,8 @@ pub fn render(
     let mut rendering = scope.rendering;
     (rendering.printed, rendering.each) = (printed, each);
     match missing_certificate(&rendering).cloned() {
-        // The paths of the certificate's files may depend on the other missing data, so fetch that data first.
+        // Do not request the certificate until the other missing data has been fetched, because the paths of the
+        // certificate's files may depend on that data.
         Some(certificate) if rendering.missing.len() > 1 => _ = rendering.used.remove(&certificate),
         Some(certificate) => {
             let files = CertificateFiles::locate(&rendering, options, ran.is_err());
@@ -241,7 +245,7 @@ pub fn render(
 ///
 /// # Errors
 /// The template failed, for example on a missing key.
-pub fn render_keys(template: &Template, keys: &Keys, host: &dyn Host) -> Result<Vec<u8>, TemplateError> {
+pub fn render_confd_template(template: &Template, keys: &Keys, host: &dyn Host) -> Result<Vec<u8>, TemplateError> {
     let options = Options::default();
     let mut scope = Scope::new(Dialect::Confd, &NO_DEPENDENCY_VALUES, keys, host, &options);
     memory::with_memory_limit(host.memory_bytes_max(), || {
@@ -448,7 +452,8 @@ mod tests {
         let families = FUNCTION_TABLES.iter().chain(sprig::FUNCTION_TABLES).copied().chain([confd::FUNCTIONS]);
         for function in families.flatten() {
             for count in function.least..=function.most.min(function.least.max(3)) {
-                // Try all combinations of up to two arguments. Further arguments take neighboring values.
+                // Try every combination of values for the first two arguments. Derive the remaining arguments from
+                // those two: if argument `n` is `values[i]`, then argument `n + 2` is `values[i + 1]`, wrapping around.
                 let all = values.len().pow(u32::try_from(count.min(2)).expect("at most two"));
                 for number in 0..all {
                     let value = |place| {

@@ -1,7 +1,8 @@
 //! Translates Go's regular expression syntax to that of the `regex` crate.
 //!
-//! Go reads more characters as literals: braces that are not a repetition, `\<`, and `[`, `&&` and `--` in a class. Go
-//! also has `\Q...\E` and octal escapes. Invalid syntax is passed through, so that the regex compiler reports it.
+//! Go treats more characters as literals than the `regex` crate does: braces that do not form a repetition, and `\<`.
+//! Inside a character class, `[`, `&&` and `--` are literals too. Go also has `\Q...\E` and octal escapes. Invalid
+//! syntax is passed through, so that the regex compiler reports it.
 
 /// Translates a Go pattern to the syntax of the `regex` crate.
 pub fn translate(pattern: &str) -> String {
@@ -70,7 +71,8 @@ impl Translator<'_> {
     /// Translates the escape sequence after a backslash. Returns whether it stands for a single character, not a class.
     fn translate_escape(&mut self) -> bool {
         let digits = self.rest.bytes().take(3).take_while(|byte| (b'0'..=b'7').contains(byte)).count();
-        // A single digit other than 0 is a backreference, which neither syntax has.
+        // Translate an octal escape. A single digit other than 0 is not an octal escape but a backreference, which
+        // neither Go nor the `regex` crate supports.
         if digits > 1 || self.rest.starts_with('0') {
             let (octal, rest) = self.rest.split_at(digits);
             self.rest = rest;
@@ -99,7 +101,7 @@ impl Translator<'_> {
     fn translate_class(&mut self) {
         let opening = if self.skip("^") { "[^" } else { "[" };
         self.out.push_str(opening);
-        // The first member may be `]`.
+        // Translate one member before checking for the closing `]`, because a `]` in the first position is a literal.
         loop {
             let name = self
                 .rest

@@ -1,4 +1,4 @@
-//! `policyToken`, which renders an ACL token in a template from a hub.
+//! The `policyToken` function, which inserts an ACL token into a template that was received from a hub.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -34,7 +34,7 @@ pub const FUNCTIONS: &[Function] = &[
         "" => Ok(Value::from("")),
         path => {
             let key = Dependency::key(path)?;
-            // A template that reads a key waits until the key exists.
+            // Treat a nonexistent key as a missing dependency, so that the template waits until the key exists.
             Ok(scope
                 .read(key.clone())
                 .filter(|value| *value != Value::Nil)
@@ -70,7 +70,8 @@ pub const FUNCTIONS: &[Function] = &[
         scope.read_list(Dependency::services(&given.strings_from(0)?.concat())?)
     }),
     function("tree", 1, |scope, given| read_kv_pairs(scope, &given.text(0)?, is_non_directory_key, false)),
-    // Functions of other products or editions return a specific error instead of being undefined.
+    // Define the functions for Consul Enterprise and Nomad too, so that calling one returns a specific error instead of
+    // an undefined-function error.
     variadic("exportedServices", 0, ANY_ARGUMENT_COUNT, |_, _| enterprise_unsupported()),
     variadic("importedServices", 0, ANY_ARGUMENT_COUNT, |_, _| enterprise_unsupported()),
     variadic("partitions", 0, ANY_ARGUMENT_COUNT, |_, _| enterprise_unsupported()),

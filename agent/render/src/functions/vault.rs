@@ -51,10 +51,12 @@ fn query_vault(
     let is_certificate = matches!(operation, Operation::Certificate { .. });
     let path = path.trim().trim_matches('/').to_owned();
     let dependency = Dependency::Vault(Box::new(VaultQuery { operation, path, parameters }));
-    // While data is missing, the arguments may be placeholders. A Vault write with placeholders could not be undone.
+    // Do not start a new Vault write while data is missing. The arguments may be placeholders, and a write with
+    // placeholders could not be undone.
     let missing = &scope.rendering.missing;
     if is_write && !missing.is_empty() && !missing.contains(&dependency) && !scope.facts.contains_key(&dependency) {
-        // An empty certificate lets the render continue to the files of the missing certificate.
+        // For `pkiCert`, return an empty certificate so that the render continues. The rest of the template may reveal
+        // the file paths of another certificate that is still missing.
         return Ok(is_certificate.then(|| certificate_value("", "", &[])));
     }
     Ok(scope.read(dependency).or_else(|| is_certificate.then(placeholder)))

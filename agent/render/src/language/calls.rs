@@ -4,7 +4,7 @@ use super::tree::{Command, Kind, Node, Operand, Pipeline};
 
 pub(super) struct CallSearch<'a> {
     pub function: &'a str,
-    /// The argument of each call; `None` unless it is a single string literal.
+    /// The argument of each call found. An entry is `None` unless the call's only argument is a string literal.
     pub arguments: Vec<Option<String>>,
 }
 
@@ -26,7 +26,8 @@ impl CallSearch<'_> {
     fn visit_pipeline(&mut self, pipeline: &Pipeline) {
         for (position, Command { operands }) in pipeline.commands.iter().enumerate() {
             match &operands[..] {
-                // A later command also receives the result of the previous one.
+                // Match only the first command of a pipeline, because a later command gets the previous command's
+                // result as an extra argument.
                 [Operand { kind: Kind::Function(name), .. }, Operand { kind: Kind::Text(text), .. }]
                     if name == self.function && position == 0 =>
                 {
@@ -52,7 +53,7 @@ mod tests {
     use crate::{Delimiters, Dialect, Template};
 
     #[test]
-    fn calls_are_found_in_every_position_but_not_in_text_or_comments() {
+    fn function_calls_are_found_in_all_actions_but_not_in_text_or_comments() {
         for (source, expected) in [
             (r#"key "a" {{/* key "a" */}} {{ "key" }}"#, vec![]),
             (r#"{{ key "a" | toJSON }}{{ print (key `b`) }}"#, vec![Some("a"), Some("b")]),

@@ -1,21 +1,23 @@
 //! Makes immutable maps behave like Go's, which are references.
 //!
-//! A function such as `sprig_set` returns a modified copy. The copy is recorded under the identity of the original,
-//! and the evaluator looks up each map that it uses. The edits last for one run.
+//! A function such as `sprig_set` returns a modified copy of a map. The copy is recorded under the identity of the
+//! original map. Whenever the evaluator uses a map, it first looks for such a copy. The edits last for one run of the
+//! template.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::value::{DEPTH_MAX, Value, too_deep_message};
 
-/// The maximum number of values that one lookup visits. Maps that refer to each other can expand exponentially.
-const VISITS_MAX: usize = 1_000_000;
+/// The maximum number of values that one lookup visits. The limit is needed because resolving maps that refer to each
+/// other can produce exponentially many values.
+const VISITED_VALUES_MAX: usize = 1_000_000;
 
 /// The current contents of the maps that a run has modified.
 #[derive(Default)]
-pub struct Edits(BTreeMap<u64, Value>);
+pub struct ModifiedMaps(BTreeMap<u64, Value>);
 
-impl Edits {
+impl ModifiedMaps {
     /// Replaces the map `original` with `modified`. Returns the modified map.
     pub fn record(&mut self, original: &Value, mut modified: Value) -> Value {
         if let (Value::Map(original), Value::Map(map)) = (original, &mut modified) {
@@ -46,8 +48,8 @@ impl Edits {
         if depth > DEPTH_MAX {
             return Err(too_deep_message());
         }
-        if *visits > VISITS_MAX {
-            return Err(format!("the modified map has more than {VISITS_MAX} values, which is the limit"));
+        if *visits > VISITED_VALUES_MAX {
+            return Err(format!("the modified map has more than {VISITED_VALUES_MAX} values, which is the limit"));
         }
         Ok(match self.resolve_shallow(value.clone()) {
             Value::List(items) => {

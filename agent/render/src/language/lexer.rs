@@ -62,7 +62,7 @@ pub fn tokenize_action(source: &str, start: usize, closing: &str) -> (Vec<Spanne
     let mut depth = 0_usize;
     loop {
         let spaces = lexer.rest().len() - lexer.rest().trim_start_matches(is_space).len();
-        // The dash in ` -}}` is part of the delimiter only after whitespace.
+        // The dash in ` -}}` is a trim marker only if whitespace precedes it.
         let trims =
             spaces > 0 && lexer.rest()[spaces..].strip_prefix('-').is_some_and(|rest| rest.starts_with(closing));
         lexer.at += spaces;
@@ -179,7 +179,7 @@ impl<'a> Lexer<'a> {
     fn read_character_literal(&mut self) -> Result<Token, String> {
         let rest = self.rest();
         let unfinished = || "unterminated character constant".to_owned();
-        // An escaped character does not end the constant.
+        // Skip an escaped character, so that `\'` is not mistaken for the closing quote.
         let inner = rest[1..].strip_prefix('\\').map_or(&rest[1..], |escaped| {
             let mut letters = escaped.chars();
             letters.next();
@@ -232,10 +232,10 @@ fn parse_number_literal(written: &str) -> Option<Token> {
     if !unsigned.starts_with(|letter: char| letter.is_ascii_digit() || letter == '.') {
         return None;
     }
-    if let Ok(number) = go::int_literal(written) {
+    if let Ok(number) = go::parse_int_literal(written) {
         return Some(Token::Int(number));
     }
-    if let Ok(number) = go::uint_literal(written) {
+    if let Ok(number) = go::parse_uint_literal(written) {
         return Some(Token::Uint(number));
     }
     let plain = written.replace('_', "");

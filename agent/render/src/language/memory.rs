@@ -1,9 +1,9 @@
 //! Bounds the memory of one render.
 //!
-//! Values are shared, so their sizes cannot be added up. Instead, each value counts its allocation when it is created
-//! and when it is freed. A render never leaves its thread, so the count is thread-local. Once the limit is exceeded,
-//! new values are empty and the evaluator fails at its next step. Functions therefore need no error handling for the
-//! limit.
+//! Values are shared, so their sizes cannot be added up. Instead, each value adds its allocation to a counter when the
+//! value is created, and subtracts it when the value is freed. A render never leaves its thread, so the counter is
+//! thread-local. Once the limit is exceeded, new values are empty and the evaluator fails at its next step. Template
+//! functions therefore need no error handling for the limit.
 
 use std::cell::Cell;
 
@@ -62,7 +62,8 @@ pub fn is_exceeded() -> bool {
     BUDGET.get().is_some_and(|budget| budget.is_exceeded)
 }
 
-/// Whether `bytes` more bytes fit within the limit. If not, the render fails, and the caller may return any value.
+/// Whether an allocation of `bytes` fits within the limit. If not, this call marks the render as failed. The caller can
+/// then skip the allocation and return a dummy value.
 pub fn check_fits_in_budget(bytes: usize) -> bool {
     update_budget(|budget| budget.is_exceeded |= budget.used.saturating_add(bytes) > budget.max);
     !is_exceeded()
@@ -77,7 +78,8 @@ pub(super) fn record_deallocation(bytes: usize) {
     update_budget(|budget| budget.used = budget.used.saturating_sub(bytes));
 }
 
-/// An amount of memory that counts toward the limit until the charge is dropped. Comparisons ignore the amount.
+/// An amount of memory that counts toward the limit until this `MemoryCharge` is dropped. All charges compare as equal,
+/// regardless of their amounts.
 #[derive(Debug, Default)]
 pub struct MemoryCharge(usize);
 

@@ -89,8 +89,9 @@ pub trait Functions {
     /// The call is invalid, or the function fails; see [`FunctionError`].
     fn call(&mut self, name: &str, arguments: &[Value]) -> Result<Value, FunctionError>;
 
-    /// Returns the name of the function that renders another template of the same source to a string, or an empty
-    /// string if there is no such function.
+    /// Returns the name of this dialect's function for rendering a named template to a string, such as
+    /// `executeTemplate`. The named template comes from the same source. Returns an empty string if there is no such
+    /// function.
     fn execute_template(&self) -> &'static str {
         ""
     }
@@ -134,8 +135,8 @@ impl Template {
         Ok(Template { name: name.to_owned(), source, templates })
     }
 
-    /// Finds the calls of `function`, without running the template. Returns the argument of each call, or `None` for a call
-    /// whose arguments are not exactly one string literal.
+    /// Finds the calls of `function`, without running the template. Returns the argument of each call, or `None` for a
+    /// call whose arguments are not exactly one string literal.
     #[must_use]
     pub fn literal_arguments_of(&self, function: &str) -> Vec<Option<String>> {
         let mut search = calls::CallSearch { function, arguments: Vec::new() };

@@ -193,7 +193,7 @@ impl Parser<'_> {
             }
             "template" => self.parse_template_call(place).map(Some),
             "define" => self.parse_define_action().map(|()| None),
-            // Only `block` remains: `end` and `else` never reach this point.
+            // The keyword must be `block`, because `end` and `else` never reach this point.
             _ => self.parse_block_action(place).map(Some),
         }
     }
@@ -465,7 +465,8 @@ impl Parser<'_> {
                 }
                 let pipeline = self.parse_pipeline("parenthesized pipeline")?;
                 self.depth -= 1;
-                // The lexer guarantees that every parenthesis is closed.
+                // The next token is the closing parenthesis, because the lexer guarantees that every parenthesis is
+                // closed.
                 let end = self.words.get(self.next).map_or(pipeline.at.end, |word| word.at.end);
                 self.next += 1;
                 let at = Span::new(word.at.start, end);

@@ -57,10 +57,10 @@ pub fn print_nested(value: &Value, out: &mut Vec<u8>) {
             });
             out.push(b']');
         }
-        // A type with a `String` method in Go prints that method's result.
+        // If the record's Go type has a `String` method, print that method's result, as Go does.
         Value::Record(record) if let Some(text) = record.get("String") => print_nested(text, out),
         Value::Record(record) => {
-            // Most structs are pointers, which Go prints with `&`.
+            // Most records model Go pointers to structs, which Go prints with a leading `&`.
             out.extend_from_slice(if record.shape.name.starts_with('*') { b"&{" } else { b"{" });
             print_space_separated(record.values.iter(), out, print_nested);
             out.push(b'}');

@@ -264,8 +264,8 @@ fn format_string_verb(bytes: &[u8], verb: char, layout: &VerbOptions) -> Option<
 
 /// Pads a field to its width, counted in characters.
 fn write_padded(written: &[u8], layout: VerbOptions, out: &mut Vec<u8>) {
-    // Stop early, so that a long list of wide fields cannot exhaust memory. The output size is otherwise checked only
-    // at the end.
+    // Stop writing once the output exceeds the size limit, so that a long list of wide fields cannot exhaust memory.
+    // The output size is otherwise checked only after formatting has finished.
     if out.len() > text_bytes_max() {
         return;
     }

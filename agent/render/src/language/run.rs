@@ -2,7 +2,7 @@
 
 use agent_compat::go;
 
-use super::edits::Edits;
+use super::edits::ModifiedMaps;
 use super::memory::{self, MemoryCharge, text_bytes_max};
 use super::redact::redact;
 use super::tree::{Branch, Command, Kind, Node, Operand, Pipeline, Span};
@@ -34,7 +34,7 @@ pub fn run(
         printed: Vec::new(),
         depth: 0,
         steps: 0,
-        edits: Edits::default(),
+        edits: ModifiedMaps::default(),
     };
     run.execute_named_template(&template.name, data, Span::default())?;
     run.check_memory(Span::default())?;
@@ -60,7 +60,7 @@ struct Evaluator<'t, 'f> {
     printed: Vec<u8>,
     depth: usize,
     steps: u64,
-    edits: Edits,
+    edits: ModifiedMaps,
 }
 
 impl<'t> Evaluator<'t, '_> {
@@ -75,13 +75,15 @@ impl<'t> Evaluator<'t, '_> {
             None => written.to_owned(),
         };
         let (file, running) = (&self.template.name, go::quote(self.name));
-        // After the memory limit is exceeded, new values are empty and cause misleading errors.
+        // If the memory limit was exceeded, report the limit instead of `reason`. Values created after the limit is
+        // exceeded are empty, and these empty values cause misleading errors.
         let exceeded = memory::is_exceeded().then(|| {
             format!("the template needs more than {} bytes of memory, which is the limit", memory::bytes_max())
         });
         let reason = exceeded.as_deref().unwrap_or(reason.as_ref());
         if self.functions.holds_secrets() {
-            // Also omit the action's source text, which may contain secret data that is written to Vault.
+            // Redact the reason, and omit the action's source text too. The source text may contain secret data that
+            // the template writes to Vault.
             return Err(TemplateError(format!("template: {file}:{line}:{column}: {}", redact(reason))));
         }
         Err(TemplateError(format!("template: {file}:{line}:{column}: executing {running} at <{shown}>: {reason}")))
@@ -167,7 +169,7 @@ impl<'t> Evaluator<'t, '_> {
 
     /// Fails if printing or encoding `values` would expand them beyond the memory limit.
     fn check_printed_size(&self, at: Span, values: &[Value]) -> Result<(), TemplateError> {
-        // Indentation grows with the depth.
+        // Scale the estimate by the nesting depth, because more deeply nested values are printed with more indentation.
         let indented = |value: &Value| value.estimated_printed_bytes().saturating_mul(1 + value.depth() / 8);
         let (bytes, max) = (values.iter().map(indented).fold(0, usize::saturating_add), memory::bytes_max() / 2);
         if bytes > max {
@@ -411,7 +413,7 @@ impl<'t> Evaluator<'t, '_> {
         }
         let arguments = self.evaluate_arguments(operands, dot, last)?;
         if name == self.functions.execute_template() {
-            return self.execute_template(&arguments, at[1]);
+            return self.evaluate_execute_template_call(&arguments, at[1]);
         }
         self.call(name, name, at, &arguments)
     }
@@ -441,7 +443,7 @@ impl<'t> Evaluator<'t, '_> {
         }
     }
 
-    fn execute_template(&mut self, arguments: &[Value], at: Span) -> Result<Value, TemplateError> {
+    fn evaluate_execute_template_call(&mut self, arguments: &[Value], at: Span) -> Result<Value, TemplateError> {
         let (name, data) = match arguments {
             [Value::Text(name)] => (name, Value::Absent),
             [Value::Text(name), data] => (name, data.clone()),

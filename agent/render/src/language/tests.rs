@@ -57,12 +57,12 @@ fn template_output_matches_go() {
 }
 
 #[test]
-fn range_over_an_integer_counts_from_zero() {
+fn ranging_over_an_integer_starts_at_zero() {
     assert_eq!(run("{{ range 3 }}{{ . }}{{ end }}"), Ok("012".to_owned()), "as since Go 1.22");
 }
 
 #[test]
-fn a_template_fails_if_it_exceeds_the_recursion_or_size_or_nesting_limit() {
+fn recursion_depth_and_result_size_and_nesting_depth_are_limited() {
     let deep = run("{{ define \"a\" }}{{ template \"a\" }}{{ end }}{{ template \"a\" }}").expect_err("it calls itself");
     assert!(deep.contains("exceeded maximum template depth (250)"), "{deep}");
     let endless = run("{{ $x := \"ab\" }}{{ range 100 }}{{ $x = twice $x }}{{ end }}").expect_err("it doubles a text");

@@ -24,8 +24,8 @@ pub struct Text {
 }
 
 impl Text {
-    /// Creates the equivalent of Go's `json.Number`: a string for functions and comparisons, but a number in JSON, YAML
-    /// and TOML.
+    /// Creates the equivalent of Go's `json.Number`. Functions and comparisons treat the value as a string, but JSON,
+    /// YAML and TOML encode it as a number.
     #[must_use]
     pub fn number(number: &serde_json::Number) -> Text {
         let mut text = Text::from(number.to_string());
@@ -155,7 +155,7 @@ impl Deref for List {
     }
 }
 
-/// Values by key, sorted as Go prints them.
+/// A map. Its entries are sorted by key, in the order in which Go prints them.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Map {
     /// The entries.
@@ -338,7 +338,7 @@ impl Value {
             Value::List(list) => list.printed_bytes,
             Value::Map(map) => map.printed_bytes,
             Value::Record(record) => record.printed_bytes,
-            // The encoders write at most 2^20 numbers of a range.
+            // Cap the count, because the encoders write at most the first 2^20 numbers in a range.
             Value::Numbers(start, end) => {
                 end.saturating_sub(*start).clamp(1, 1 << 20) as usize * ESTIMATED_SCALAR_PRINTED_BYTES
             }

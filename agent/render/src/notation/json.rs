@@ -148,7 +148,8 @@ fn format_json_float(number: f64) -> Result<String, String> {
 /// # Errors
 /// The JSON is invalid. The message matches Go's decoder.
 pub fn read(text: &str) -> Result<Value, String> {
-    // Estimate an upper bound for the parsed JSON tree, because the memory limit does not track that tree.
+    // The memory limit does not track the tree that `serde_json` builds. So before parsing, estimate an upper bound for
+    // the tree's size and check that bound against the limit.
     let tree_bytes = text.matches([',', '[']).count() * 64 + text.matches('{').count() * 512;
     if !memory::check_fits_in_budget(tree_bytes) {
         return Ok(Value::Nil);

@@ -1,4 +1,5 @@
-//! JSON, YAML and TOML output that matches Go's libraries, so rendered files do not change after a migration.
+//! JSON, YAML and TOML output that matches Go's libraries, so that rendered files do not change when a user migrates
+//! from consul-template.
 
 pub mod json;
 pub mod toml;

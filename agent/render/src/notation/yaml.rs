@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
-use agent_compat::go::{Notation, format_float, format_time, int_literal, uint_literal};
+use agent_compat::go::{Notation, format_float, format_time, parse_int_literal, parse_uint_literal};
 use saphyr_parser::{Event, Parser, ScalarStyle};
 
 use crate::language::{Key, Value, format_value};
@@ -78,7 +78,8 @@ fn natural_cmp(one: &str, other: &str) -> Ordering {
         letters[place..place + count].iter().fold(0, read)
     };
     let before = one[..place].iter().rev().take_while(|letter| letter.is_ascii_digit());
-    // After other digits, a zero continues the number instead of being a leading zero.
+    // A zero that follows a nonzero digit in the same number is significant, so it must not be treated as a leading
+    // zero.
     let goes_on = (first == '0' || second == '0') && before.clone().any(|digit| *digit != '0');
     let (mine, theirs) = (digits(&one), digits(&other));
     let value = |letters: &[char], count| {
@@ -94,7 +95,7 @@ fn natural_cmp(one: &str, other: &str) -> Ordering {
 
 fn write_members(members: &[(String, Value)], indent: usize, out: &mut String) {
     for (place, (name, item)) in members.iter().enumerate() {
-        // The first entry may continue its parent's line, after a dash.
+        // Do not indent the first entry if it continues the current line after a list item's dash.
         if place > 0 || out.is_empty() || out.ends_with('\n') {
             out.push_str(&" ".repeat(indent));
         }
@@ -281,7 +282,8 @@ fn write_text(text: &str, indent: usize, column: usize, out: &mut String) {
     }
 }
 
-/// Writes `text`, and folds long lines at a single space after the preferred line width.
+/// Writes `text`, folding long lines. A line is folded only past the preferred line width, and only at a space that is
+/// not next to another space.
 fn write_folded(text: &str, indent: usize, mut column: usize, out: &mut String) {
     let letters: Vec<char> = text.chars().collect();
     for (place, letter) in letters.iter().enumerate() {
@@ -326,7 +328,7 @@ fn write_double_quoted(text: &str, indent: usize, column: usize, may_break: bool
             out.push('\n');
             out.push_str(&" ".repeat(indent));
             column = indent;
-            // A space at the start of a line would be lost.
+            // Escape a space at the start of the new line, because a YAML parser would otherwise drop the space.
             if letters.get(place + 1) == Some(&' ') {
                 out.push('\\');
             }
@@ -480,10 +482,10 @@ fn resolve_plain_scalar(text: &str) -> Value {
         return Value::from(text);
     }
     let plain = text.replace('_', "");
-    if let Ok(number) = int_literal(&plain) {
+    if let Ok(number) = parse_int_literal(&plain) {
         return Value::Int(number);
     }
-    if let Ok(number) = uint_literal(&plain) {
+    if let Ok(number) = parse_uint_literal(&plain) {
         return Value::Uint(number);
     }
     let is_float = plain.bytes().all(|byte| byte.is_ascii_digit() || b"+-.eE".contains(&byte))

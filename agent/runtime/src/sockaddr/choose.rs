@@ -15,7 +15,8 @@ fn boxed_predicate(test: impl Fn(&Interface) -> bool + 'static) -> AddressPredic
     Box::new(test)
 }
 
-/// Returns a selector's predicates. Alternatives that go-sockaddr evaluates in sequence get one predicate each.
+/// Returns a selector's predicates. The `network` and `rfc` selectors yield one predicate for each alternative
+/// separated by `|`, because go-sockaddr evaluates those alternatives in sequence.
 pub(super) fn selector_predicates(key: &str, wanted: &str) -> Result<Vec<AddressPredicate>, String> {
     match key.to_ascii_lowercase().as_str() {
         "name" => compile_go_regex(wanted).map(|name| vec![boxed_predicate(move |found| name.is_match(&found.name))]),

@@ -96,7 +96,7 @@ fn text_around_expressions_is_preserved() {
 }
 
 #[test]
-fn errors_name_the_unsupported_or_invalid_part() {
+fn errors_identify_the_unsupported_or_invalid_part_of_an_expression() {
     for (expression, part) in [
         ("GetMoon", "\"GetMoon\" is not supported"),
         ("GetAllInterfaces | math \"network\" \"+1\" | attr \"address\"", "\"math network +1\" is not supported"),

@@ -17,7 +17,7 @@ use super::log::{Level, LogOptions, format_timestamp};
 use super::log_file::LogFile;
 use crate::env::Clock;
 
-/// The limits of the events that wait for the writer thread.
+/// The limits on the number and the total size of the events that are queued for the writer thread.
 const QUEUE_EVENTS_MAX: usize = 4096;
 const QUEUE_BYTES_MAX: usize = 2 << 20;
 
@@ -33,7 +33,7 @@ pub enum AuditOutput {
 /// The settings of a sink that writes files.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AuditFile {
-    /// The path after which the files are named, as for [`LogOptions::file`].
+    /// The path from which the file names are derived, in the same way as for [`LogOptions::file`].
     pub path: PathBuf,
     /// The permission bits of each file.
     pub mode: u32,
@@ -125,7 +125,7 @@ struct Writer {
     file: Option<LogFile>,
     clock: Arc<dyn Clock>,
     counters: Arc<Counters>,
-    /// The number of dropped events that the output already mentions.
+    /// The number of dropped events that have already been reported in the output.
     announced_drops: u64,
     is_failing: bool,
 }
@@ -138,7 +138,7 @@ impl Writer {
                     self.write_event(&line);
                     self.counters.queued_bytes.fetch_sub(line.len(), Ordering::Relaxed);
                 }
-                // The caller may have stopped waiting.
+                // Ignore a failed send, because the caller of `flush` may have stopped waiting.
                 Message::Flush(done) => _ = done.send(()),
             }
         }
@@ -146,8 +146,10 @@ impl Writer {
 
     fn write_event(&mut self, line: &str) {
         let count = self.counters.dropped.load(Ordering::Relaxed) - self.announced_drops;
-        // The notice and the event are one write, so that a nearly full disk does not fill up with notices.
-        let text = if count == 0 { line.to_owned() } else { format!("{}{line}", self.drop_notice(count)) };
+        // Write the notice about dropped events and the new event in one call, so that a nearly full disk does not fill
+        // up with notices.
+        let text =
+            if count == 0 { line.to_owned() } else { format!("{}{line}", self.encode_dropped_events_notice(count)) };
         let (is_written, result) = self.write_text(&text);
         if is_written {
             self.announced_drops += count;
@@ -162,7 +164,7 @@ impl Writer {
         self.is_failing = result.is_err();
     }
 
-    fn drop_notice(&self, count: u64) -> Arc<str> {
+    fn encode_dropped_events_notice(&self, count: u64) -> Arc<str> {
         let now_ms = self.clock.wall_ms();
         let timestamp = format_timestamp(now_ms);
         let payload = json!({"version": "1", "type": "EventsDropped", "timestamp": timestamp, "count": count});
@@ -213,7 +215,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn repeated_restarts_do_not_rotate_away_existing_audit_events() {
+    async fn audit_events_survive_repeated_restarts_despite_log_rotation() {
         let directory = tempfile::tempdir().unwrap();
         write_and_flush(&open_sink(directory.path()), "first\n").await;
         (0..5).for_each(|_| drop(open_sink(directory.path())));

@@ -27,7 +27,8 @@ const GAUGE_SEND_INTERVAL: Duration = Duration::from_secs(10);
 /// The timeout for resolving a collector's address and sending to it.
 const SEND_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long sending must succeed before an outage is over. The first datagram to a closed port always succeeds.
+/// How long sending must succeed before an outage counts as over. A single success is not enough, because sending the
+/// first datagram to a closed port always succeeds.
 const OUTAGE_RECOVERY_PERIOD: Duration = Duration::from_secs(60);
 
 /// The maximum datagram size that avoids IP fragmentation, in bytes.
@@ -176,7 +177,7 @@ fn route_metric_name(path: &str) -> String {
 
 fn format_statsd_line(measure: &StatsdMeasurement, kind: &Kind, naming: &Naming) -> Option<String> {
     let StatsdMeasurement { name, labels, value, unit } = measure;
-    // Collectors that support tags identify the host by a tag, not in the name.
+    // Include the host in gauge names only if the collector has no tags. DogStatsD identifies the host by a tag.
     let is_flat = !matches!(kind, Kind::Dogstatsd(_));
     let mut line =
         if *unit == "g" && is_flat { naming.gauge_name(name)? } else { naming.counter_or_timer_name(name)? };
@@ -187,7 +188,7 @@ fn format_statsd_line(measure: &StatsdMeasurement, kind: &Kind, naming: &Naming)
     if is_flat {
         labels.iter().for_each(|(_, value)| line.extend([".", value]));
     }
-    // These characters would terminate the name.
+    // Replace the characters that would terminate the metric name.
     line = line.replace([':', '|', '@', '#', ' ', '\n'], "_");
     // Writing to a String can't fail.
     let _ = write!(line, ":{value:.6}|{unit}");
@@ -219,8 +220,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn repeated_failures_to_send_to_a_closed_udp_port_count_as_one_outage() {
-        // A connected socket rejects datagrams from other senders, and reserves its port against other tests.
+    async fn a_closed_udp_port_causes_only_one_outage_even_if_several_datagrams_fail() {
+        // Simulate a closed port with a socket that is connected to itself. The socket rejects datagrams from other
+        // senders, and prevents other tests from using the port.
         let closed = UdpSocket::bind("127.0.0.1:0").await.expect("a port");
         let address = closed.local_addr().expect("it is bound");
         closed.connect(address).await.expect("it connects");

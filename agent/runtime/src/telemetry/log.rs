@@ -62,7 +62,8 @@ impl Level {
         }
     }
 
-    /// The level of an event or span. See [`mod@agent_core::trace`] for the suffix.
+    /// The level of an event or span. A `DEBUG` event or span is treated as `Trace` if its target ends with
+    /// `TARGET_SUFFIX`; see [`mod@agent_core::trace`].
     fn of(metadata: &Metadata<'_>) -> Level {
         match *metadata.level() {
             tracing::Level::ERROR => Level::Error,
@@ -143,8 +144,8 @@ pub struct LogStream {
 struct Shared {
     clock: Arc<dyn Clock>,
     level: AtomicU8,
-    /// The most verbose level that the console or any subscriber needs. Caching it makes the check for a disabled line
-    /// one atomic load.
+    /// The most verbose level that the console or any subscriber needs. The level is cached, so that one atomic load is
+    /// enough to check whether a line is enabled.
     most: AtomicU8,
     json: bool,
     writer: mpsc::SyncSender<Line>,
@@ -162,7 +163,7 @@ enum Line {
     Text(Level, String),
     /// Text for the console only, not for the log file.
     Console(String),
-    /// Saves the last lines for the report of a crash.
+    /// Saves the most recent log lines for use in a crash report.
     SaveCrashLog,
     /// Writes all earlier lines, then signals the sender.
     Flush(mpsc::Sender<()>),
@@ -263,7 +264,7 @@ impl Shared {
         let mut followers = self.subscribers();
         let mut gone = false;
         for follower in followers.iter().filter(|follower| record.level <= follower.level) {
-            // A slow subscriber misses lines.
+            // Do not wait if a subscriber's queue is full: a slow subscriber misses the line.
             gone |= matches!(follower.lines.try_send(record.to_line(follower.json, "")), Err(TrySendError::Closed(_)));
         }
         if gone {
@@ -277,7 +278,7 @@ impl Shared {
             false => LineOrigin::Statement(std::ptr::from_ref(statement).addr()),
         };
         if crash_log::push(origin, &record.text("")) {
-            // If the queue is full, the next save includes this line.
+            // Ignore a full queue, because the next save of the crash log will include this line.
             let _ = self.writer.try_send(Line::SaveCrashLog);
         }
     }
@@ -300,7 +301,8 @@ impl Shared {
 /// Whether to log an event from `target`. Filters out the developer logs of other crates: only their warnings and
 /// errors are shown. For openraft, which warns about every ordinary election, only errors are shown.
 fn is_logged_target(level: Level, target: &str) -> bool {
-    // These libraries warn about the behavior of peers, such as an unreachable member or a client that disconnects.
+    // Log only errors from these libraries, because they warn about the behavior of peers, such as an unreachable
+    // member or a client that disconnects.
     let is_talkative = ["openraft", "hickory"].iter().any(|library| target.starts_with(library));
     let least = if is_talkative { Level::Error } else { Level::Warn };
     target.starts_with("agent") || level <= least
@@ -362,7 +364,8 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for LogLayer {
     }
 }
 
-/// The module name in a log line, from the Rust path of the event: `agent_endpoints::kv` is `agent.http`.
+/// Maps an event's Rust module path to the module name that appears in the log line. For example, `agent_endpoints::kv`
+/// becomes `agent.http`.
 ///
 /// Operators filter logs by these names, so the names do not change when code moves in the source tree.
 fn log_module_name(target: &str) -> String {

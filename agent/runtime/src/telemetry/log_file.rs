@@ -102,7 +102,7 @@ impl LogFile {
         let file = self.file.as_mut().ok_or(io::ErrorKind::NotFound)?;
         let length = file.metadata()?.len();
         if let Err(error) = file.write_all(text.as_bytes()) {
-            // The write error is the one to report.
+            // Remove any partially written text. If that fails too, report only the write error.
             let _ = file.set_len(length);
             return Err(error);
         }
@@ -119,7 +119,8 @@ impl LogFile {
         });
     }
 
-    /// Applies the retention limit at startup. Empty files are removed first, so that restarts do not evict content.
+    /// Applies the retention limit at startup. Empty files are removed first, so that the empty files from repeated
+    /// restarts do not displace files that have content.
     pub(super) fn remove_files_of_earlier_runs(&self) -> io::Result<()> {
         for path in self.old_file_names()?.iter().map(|name| self.folder.join(name)) {
             if fs::metadata(&path)?.len() == 0 {
@@ -185,7 +186,8 @@ fn create_log_file(
             opened => {
                 let file = opened?;
                 if let Some(mode) = mode {
-                    // This undoes the umask. It fails on file systems without permissions, such as FAT.
+                    // Set the mode again, because the umask may have cleared some bits. Ignore errors: the call fails
+                    // on file systems without permissions, such as FAT.
                     let _ = file.set_permissions(fs::Permissions::from_mode(mode));
                 }
                 return Ok((path, file));
@@ -247,7 +249,7 @@ mod tests {
     #[test]
     fn rotates_by_size_and_removes_the_oldest_files() {
         let folder = tempfile::tempdir().expect("a temporary folder");
-        // An unrelated file with the same prefix.
+        // Create an unrelated file with the same prefix. Rotation must not remove this file.
         fs::write(folder.path().join("agent-notes.log"), "").expect("a writable folder");
         let path = folder.path().join("agent.log");
         let mut file = LogFile::open(&path, &rotation_options(8, 0, 1), &clock()).expect("a new file");

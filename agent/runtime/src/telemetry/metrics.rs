@@ -1,8 +1,9 @@
 //! The metrics registry of one agent.
 //!
-//! Every series has a fixed slot and allocates only for its first value, so recording needs no lookup and shares no
-//! lock with another series. `/v1/agent/metrics` reports the last complete 10-second interval; the Prometheus format
-//! reports totals since startup. The reader supplies the gauges.
+//! Every series has a fixed slot, and memory is allocated only when its first value is recorded. Recording a value
+//! therefore needs no lookup, and takes no lock that another series uses. `/v1/agent/metrics` reports the last complete
+//! 10-second interval; the Prometheus format reports totals since startup. Gauges are not stored here: the caller
+//! passes them in when it reads the metrics.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -35,7 +36,8 @@ pub struct Metrics {
     naming: ArcSwap<Naming>,
     /// The HTTP API route names, by route index.
     routes: &'static [&'static str],
-    /// The series slots: counters, then timers, then one for each method of each route.
+    /// The slots of all series: first the counters, then the timers, then one slot for each combination of HTTP route
+    /// and method.
     places: Box<[OnceLock<Box<Series>>]>,
     /// The interval in which the agent started.
     first: u64,
@@ -126,7 +128,7 @@ impl Metrics {
     }
 
     /// Renders the totals since startup in the Prometheus text format 0.0.4. Unused counters and timers are reported as
-    /// zero, because `increase()` misses the first value of a new series.
+    /// zero, because Prometheus's `increase()` function would otherwise miss the first value of a new series.
     pub fn render_prometheus(&self, gauges: &[Gauge]) -> String {
         let now = self.clock.wall_ms() / AGGREGATION_INTERVAL_MS;
         let naming = self.naming.load();
@@ -154,7 +156,7 @@ impl Metrics {
 
     fn forward_to_collectors(&self, place: usize, value: f64) {
         if let Some(receiver) = self.receiver.get() {
-            // Never block on collectors.
+            // Drop the value if the queue is full, so that a slow collector never blocks the caller.
             let _ = receiver.try_send((place, value));
         }
     }
@@ -162,7 +164,7 @@ impl Metrics {
     /// Subscribes to all future values, for collectors. Call this only once.
     pub(super) fn subscribe_to_values(&self) -> mpsc::Receiver<SeriesValue> {
         let (receiver, received) = mpsc::channel(COLLECTOR_QUEUE_MAX);
-        // A second subscriber receives nothing.
+        // Only the first call stores its sender, so a second subscriber receives nothing.
         let _ = self.receiver.set(receiver);
         received
     }

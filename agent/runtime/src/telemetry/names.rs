@@ -21,7 +21,7 @@ pub enum Counter {
     RpcRequest,
     /// Incoming requests and connections that were rejected.
     RpcRefused,
-    /// Requests and connections to servers that got no response.
+    /// Requests and connections that got no response from a server.
     RpcUnanswered,
     /// Requests rejected by `limits.rpc_rate`.
     RpcExceeded,

@@ -1,7 +1,7 @@
 //! Request IDs, which link the debug log lines of one request across agents.
 //!
 //! A request gets an ID only if debug logging is enabled, or if the request arrives with an ID from another agent. The
-//! ID crosses the network in ways that version 0.6 ignores, so no message format depends on it:
+//! ID does not change any message format, and version 0.6 ignores the ID. The ID crosses the network as follows:
 //!
 //! | Hop | Carrier |
 //! |---|---|
@@ -35,12 +35,13 @@ impl RequestId {
 
     /// A new ID, if debug logging is enabled. A nested request shares the ID of its parent.
     pub fn generate() -> Option<RequestId> {
-        // The random number does not come from `Env`: enabling the log must not change the random sequence of a
-        // simulation.
+        // Do not take the random number from `Env`, because enabling debug logging must not change the random sequence
+        // of a simulation.
         is_debug_logging_enabled().then(|| RequestId::current().unwrap_or_else(|| RequestId(rand::random())))
     }
 
-    /// Derives the ID of a DNS query from its packet, including the transaction ID, if debug logging is enabled.
+    /// Derives a request ID from a DNS query by hashing the whole packet, including the DNS transaction ID. Returns
+    /// `None` unless debug logging is enabled.
     pub fn of_packet(packet: &[u8]) -> Option<RequestId> {
         let digest = is_debug_logging_enabled().then(|| Digest::of(packet))?;
         digest.as_bytes().first_chunk().map(|bytes| RequestId(u64::from_be_bytes(*bytes)))
@@ -51,11 +52,12 @@ impl RequestId {
         u64::from_str_radix(text, 16).ok().map(RequestId)
     }
 
-    /// Runs `work` as this request: its log lines, forwarded requests and Raft proposals carry the ID.
+    /// Runs `work` with this request ID. The log lines, forwarded requests and Raft proposals of `work` all carry the
+    /// ID.
     ///
-    /// The future is boxed, so that callers reserve no memory for it while tracing is off.
+    /// The returned future is boxed, so that it does not enlarge the caller's own future when tracing is off.
     pub fn scope<'a, T>(self, work: impl Future<Output = T> + Send + 'a) -> BoxFuture<'a, T> {
-        // Raft records `trace_id` when the request proposes a write.
+        // Leave `trace_id` empty. Raft fills it in when the request proposes a write.
         let span = tracing::debug_span!("request", request_id = %self, trace_id = Empty);
         Box::pin(CURRENT.scope(self, work.instrument(span)))
     }
@@ -76,7 +78,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn request_ids_are_propagated_but_not_generated_when_debug_logging_is_off() {
+    async fn disabling_debug_logging_stops_request_id_generation_but_not_propagation() {
         assert_eq!([RequestId::generate(), RequestId::of_packet(b"query"), RequestId::current()], [None; 3]);
         assert_eq!(RequestId(7).scope(async { RequestId::current() }).await, RequestId::parse("0000000000000007"));
     }

@@ -131,7 +131,7 @@ impl Series {
         }
     }
 
-    /// Returns the aggregate for `interval`, if it is one of the last two intervals that have values.
+    /// Returns the aggregate for `interval`. Only the last two intervals that have values are available.
     pub fn aggregate_for_interval(&self, interval: u64) -> Option<Aggregate> {
         let mut found = Aggregate::default();
         for part in &self.0 {
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn quantiles_use_recent_values_and_are_nan_when_idle() {
+    fn quantiles_are_computed_from_recent_values_and_are_nan_if_there_are_none() {
         let series = Series::new(true);
         for value in 0..200 {
             series.add(7, f64::from(value));

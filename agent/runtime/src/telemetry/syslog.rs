@@ -71,7 +71,7 @@ impl Syslog {
         ))
     }
 
-    /// Sends a line without a timestamp, which the daemon adds.
+    /// Sends a line to syslog. The line has no timestamp, because the daemon adds one.
     pub(super) fn write(&self, level: Level, text: &str) {
         let severity = match level {
             Level::Error => 3,

@@ -28,7 +28,7 @@ pub fn from_environment(keys: &[String]) -> Keys {
 /// `filter` are read.
 ///
 /// # Errors
-/// The first file that can't be read.
+/// A file can't be read. Only the first failure is reported.
 pub fn from_files(paths: &[PathBuf], filter: &str, keys: &[String]) -> Result<Keys, String> {
     let mut found = Keys::new();
     for path in paths {

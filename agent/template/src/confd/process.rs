@@ -11,7 +11,7 @@ use std::time::Duration;
 use agent_compat::go::{clean_path, io_error, quote};
 use agent_compat::text;
 use agent_render::language::{Record, Text};
-use agent_render::{Delimiters, Dependency, Dialect, Keys, Template, Value, render_keys};
+use agent_render::{Delimiters, Dependency, Dialect, Keys, Template, Value, render_confd_template};
 use agent_runtime::file_watch::FileWatch;
 use agent_runtime::task::{SpawnBoxed, spawn_blocking};
 use agent_runtime::telemetry::Level;
@@ -79,7 +79,7 @@ impl Confd {
     async fn watch_resources(&self, resources: &[Resource]) {
         match &self.settings.backend {
             Backend::Consul => self.watch_kv_store(resources).await,
-            // The environment of a process does not change.
+            // Render only once, because the environment of a process does not change.
             Backend::Env => {
                 self.render_all_resources(resources).await;
                 pending().await
@@ -279,5 +279,5 @@ fn render_resource_template(resource: &Resource, keys: &Keys, host: &SystemHost)
     let name = resource.src.file_name().unwrap_or_default().to_string_lossy();
     let template = Template::parse(&name, text.into_owned(), &Delimiters::default(), &Dialect::Confd);
     let template = template.map_err(|error| format!("Unable to process template {src}, {error}"))?;
-    render_keys(&template, keys, host).map_err(|error| error.to_string())
+    render_confd_template(&template, keys, host).map_err(|error| error.to_string())
 }

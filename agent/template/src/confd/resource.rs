@@ -39,7 +39,7 @@ pub struct Resource {
     pub check_timeout: Duration,
     /// The timeout of the reload command, or 0 for none.
     pub reload_timeout: Duration,
-    /// Unknown keys, which confd ignores too.
+    /// The unknown keys in the resource file. They are ignored, as in confd.
     pub ignored: Vec<String>,
 }
 
@@ -72,7 +72,8 @@ pub fn read_toml(path: &Path) -> Result<Map<String, Value>, String> {
 /// resource.
 ///
 /// # Errors
-/// Returns one message for each unreadable resource, alongside the valid resources.
+/// An unreadable resource does not fail the call. The function returns the valid resources and one error message for
+/// each unreadable resource.
 pub fn read_resources(folder: &Path, prefix: &str) -> (Vec<Resource>, Vec<String>) {
     let (files, mut wrong) = files_below(&folder.join("conf.d"), true);
     let mut found = Vec::new();

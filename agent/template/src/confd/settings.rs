@@ -72,7 +72,7 @@ pub fn load(file: &str, flags: &Map<String, Value>) -> Result<Settings, String> 
         Ok(_) => read_toml(file.as_ref())?,
         Err(_) => Map::new(),
     };
-    // The same file may also contain a template resource.
+    // Ignore the `template` table: the settings file may also contain a template resource.
     keys.remove("template");
     let underscored: Vec<String> = keys.keys().filter(|key| key.contains('_')).cloned().collect();
     for key in underscored {

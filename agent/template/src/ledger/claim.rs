@@ -1,4 +1,4 @@
-//! Records what a template finds at its paths before it writes them. All functions block.
+//! Records the existing state of a template's output paths before the template writes to them. All functions block.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -21,23 +21,26 @@ use crate::staging::{PlannedFile, RenderedOutput, check_confinement};
 pub(crate) struct Claim {
     /// Whether the template's check and command must run, even if no file changes.
     pub is_command_owed: bool,
-    /// Whether something else has changed the content of one of the files.
+    /// Whether the content of one of the files was changed by something other than the template.
     pub was_edited: bool,
     changes_files: bool,
     /// The resolved paths that this write covers.
     paths: BTreeSet<PathBuf>,
-    /// The destination, if it has been deleted, and the attributes of the file that the template first replaced there.
+    /// Set if the destination file has been deleted. Holds the destination's path and the attributes of the original
+    /// file. The original is the file that existed before the template's first write.
     deleted: Option<(PathBuf, Attributes)>,
 }
 
 impl Claim {
-    /// The mode that the destination had, if it has been deleted. A private file must not return as a public one.
+    /// The mode of the original file, if the destination has been deleted. The caller needs this mode so that a private
+    /// file is not recreated with a public mode.
     pub fn mode_of_deleted_file(&self) -> Option<u32> {
         self.deleted.as_ref().map(|(_, attributes)| attributes.mode)
     }
 }
 
-/// Records the write of `product`. `is_agent_steady` says that the agent has not restarted for a long time.
+/// Records that `product` is about to be written. `is_agent_steady` is true if the agent has run for a long time
+/// without a restart.
 pub(super) fn claim(
     store: &mut Store,
     template: &TemplateSettings,
@@ -47,21 +50,23 @@ pub(super) fn claim(
     check_confinement(template, product)?;
     let (mut record, mut claim) = (store.get(&template.destination), Claim::default());
     for file in product.planned_files(template) {
-        claim_planned_file(store, &mut record, template, &file, &mut claim)?;
+        record_planned_file(store, &mut record, template, &file, &mut claim)?;
     }
     let named = |timeout| NamedCommand { name: template.command_name.clone(), timeout };
     (record.command, record.removal) = (template.exec.as_ref().map(|exec| named(exec.timeout)), None);
     if is_agent_steady && record.run.is_done {
         record.run.unfinished_starts = 0;
     }
-    record.run.expect(receipt(template, product), claim.changes_files);
+    record.run.expect(definition_and_output_digest(template, product), claim.changes_files);
     if record.run.is_abandoned() {
         let cause = format!("the agent ended {UNFINISHED_STARTS_MAX} times while it ran");
         store.log(Level::Warn, &format!("not running the command for {} again: {cause}", template.destination));
         record.run.is_done = true;
     }
     claim.is_command_owed = record.run.is_owed();
-    // A first write cannot be taken back without its record. Later writes can.
+    // If any file is about to be written for the first time, fail unless the record is saved, because that write could
+    // not be undone without the record. Otherwise only warn, because later writes can be undone even if this save
+    // fails.
     match record.files.values().all(|file| file.is_written) {
         true => store.put_or_warn(record),
         false => store.put(record).map_err(|error| format!("could not record the file before writing it: {error}"))?,
@@ -69,15 +74,16 @@ pub(super) fn claim(
     Ok(claim)
 }
 
-/// Identifies a template's definition and output. Must not change, or all commands would run after an upgrade.
-fn receipt(template: &TemplateSettings, product: &RenderedOutput) -> Digest {
+/// Returns a digest that identifies a template's definition and output. The way it is computed must not change, or all
+/// commands would run again after an upgrade.
+fn definition_and_output_digest(template: &TemplateSettings, product: &RenderedOutput) -> Digest {
     let TemplateSettings { renderer, config, contents, perms, check, exec, .. } = template;
     let command = exec.as_ref().map(|exec| (&exec.command, exec.timeout));
     let run = serde_json::json!([renderer, config, contents, perms, check, command, product.digest().hex()]);
     Digest::of(run.to_string().as_bytes())
 }
 
-fn claim_planned_file(
+fn record_planned_file(
     store: &mut Store,
     record: &mut Record,
     template: &TemplateSettings,
@@ -86,18 +92,18 @@ fn claim_planned_file(
 ) -> Result<(), String> {
     let (path, content) = (resolve_in_sandbox(file.path, &template.options.sandbox)?, BlobRef::of(file.text));
     let known = record.files.get(&path).filter(|known| known.is_written).cloned();
-    let found = claim_path(store, record, &path, content)?;
+    let found = record_planned_content(store, record, &path, content)?;
     match (known, &found) {
         (Some(ManagedFile { original: Found::File(_, attributes), .. }), Found::Nothing) if file.is_destination => {
             claim.deleted = Some((path.clone(), attributes));
         }
         (Some(known), Found::File(..)) => {
-            claim.was_edited |= !known.is_rendered(&found) && !found.matches(content, None)
+            claim.was_edited |= !known.matches_rendered_content(&found) && !found.matches(content, None)
         }
         _ => {}
     }
     if found == Found::Nothing && (template.create_dest_dirs || !file.is_destination) {
-        claim_directories(store, record, &path);
+        record_planned_directories(store, record, &path);
     }
     if !found.matches(content, file.mode) {
         claim.changes_files = true;
@@ -105,7 +111,7 @@ fn claim_planned_file(
             && template.backup
             && file.is_destination
         {
-            claim_path(store, record, &backup_path(&path), replaced)?;
+            record_planned_content(store, record, &backup_path(&path), replaced)?;
             claim.paths.insert(backup_path(&path));
         }
     }
@@ -113,25 +119,30 @@ fn claim_planned_file(
     Ok(())
 }
 
-/// Records the directories that are about to be created for a file. A directory that was created for another template
-/// belongs to both, so that the last of them removes it.
-fn claim_directories(store: &Store, record: &mut Record, path: &Path) {
+/// Records the directories that are about to be created for a file. Also records the parent directories that were
+/// created for other templates, so that a shared directory is removed by the last template that uses it.
+fn record_planned_directories(store: &Store, record: &mut Record, path: &Path) {
     let is_created = |directory: &&Path| {
         fs::symlink_metadata(directory).is_err() || store.records().any(|any| any.directories.contains(*directory))
     };
     record.directories.extend(path.ancestors().skip(1).filter(is_created).map(Path::to_owned));
 }
 
-/// Records that `content` is about to be written to a resolved path. Returns what is there now.
-fn claim_path(store: &mut Store, record: &mut Record, path: &Path, content: BlobRef) -> Result<Found, String> {
+/// Records that `content` is about to be written to a resolved path. Returns the current state of the path.
+fn record_planned_content(
+    store: &mut Store,
+    record: &mut Record,
+    path: &Path,
+    content: BlobRef,
+) -> Result<Found, String> {
     let known = record.files.get(path).cloned();
     let expected: Vec<BlobRef> = known.iter().flat_map(|known| &known.contents).copied().chain([content]).collect();
     let found = disk::inspect(path, &expected)?;
-    let mut file = match known.filter(|known| known.is_taken_over(&found) || known.original == found) {
+    let mut file = match known.filter(|known| known.has_template_written(&found) || known.original == found) {
         Some(known) => known,
         None => save_original(store, record, path, &found)?,
     };
-    file.expect_write(&found, content);
+    file.record_planned_write(&found, content);
     record.files.insert(path.to_owned(), file);
     Ok(found)
 }
@@ -154,7 +165,7 @@ fn save_original(store: &mut Store, record: &Record, path: &Path, found: &Found)
     Ok(file)
 }
 
-/// Records that a write has succeeded, and takes back the files that the template wrote earlier but no longer writes.
+/// Records that a write has succeeded, and reverts the files that the template wrote earlier but no longer writes.
 pub(super) fn complete(store: &mut Store, template: &TemplateSettings, claim: &Claim) -> Result<(), String> {
     claim.deleted.iter().for_each(|(path, attributes)| disk::restore_owner(path, *attributes));
     let (mut record, mut result) = (store.get(&template.destination), Ok(()));

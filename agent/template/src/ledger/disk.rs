@@ -1,4 +1,4 @@
-//! Inspects a path, and returns it to an earlier state. All functions block.
+//! Inspects a path, and restores it to an earlier state. All functions block.
 
 use std::fs::{self, File};
 use std::io;
@@ -18,8 +18,9 @@ pub(super) fn describe_error(path: &Path, error: &io::Error) -> String {
     format!("{}: {}", path.display(), io_error(error))
 }
 
-/// Returns what is at a resolved path. Follows no symbolic link, also not one that has since replaced a directory. A
-/// file that is too large to be saved is read only if its size is that of one of the `expected` contents.
+/// Returns the current state of a resolved path. Never follows a symbolic link, even if a link has replaced a parent
+/// directory since the path was resolved. If a file is too large to back up, it is read only if its size matches one of
+/// the `expected` contents.
 pub(super) fn inspect(path: &Path, expected: &[BlobRef]) -> Result<Found, String> {
     let read = || -> io::Result<Found> {
         let (found, directory) = (fs::symlink_metadata(path)?, path.parent().unwrap_or(path));
@@ -43,7 +44,8 @@ pub(super) fn inspect(path: &Path, expected: &[BlobRef]) -> Result<Found, String
     }
 }
 
-/// Takes back a file that its template no longer writes.
+/// Reverts a file that its template no longer writes: restores the original, or deletes the file if there was no
+/// original. If the file was changed locally, or the original is unknown or lost, keeps the file and logs a warning.
 pub(super) fn take_back(store: &mut Store, path: &Path, file: &ManagedFile) -> Result<(), String> {
     let keep = |store: &mut Store, reason: &str| {
         store.log(Level::Warn, &format!("keeping {}, which the hub no longer assigns: {reason}", path.display()));
@@ -58,9 +60,9 @@ pub(super) fn take_back(store: &mut Store, path: &Path, file: &ManagedFile) -> R
     let failed = |error: io::Error| describe_error(path, &error);
     match &file.original {
         Found::Nothing => durable_file::remove_durably(path).map_err(|error| error.to_string())?,
-        Found::Link(target) => put_back_link(path, target).map_err(failed)?,
+        Found::Link(target) => restore_symlink(path, target).map_err(failed)?,
         Found::File(content, attributes) => match store.read_copy(*content).map_err(failed)? {
-            Some(bytes) => put_back_file(path, &bytes, *attributes)?,
+            Some(bytes) => restore_file(path, &bytes, *attributes)?,
             None => return keep(store, "the copy of the original file is missing or damaged"),
         },
         Found::Other => return keep(store, "there is no copy of the original file"),
@@ -70,7 +72,7 @@ pub(super) fn take_back(store: &mut Store, path: &Path, file: &ManagedFile) -> R
     Ok(())
 }
 
-fn put_back_file(path: &Path, bytes: &[u8], attributes: Attributes) -> Result<(), String> {
+fn restore_file(path: &Path, bytes: &[u8], attributes: Attributes) -> Result<(), String> {
     let (user, group) = Default::default();
     let target =
         Target { path: path.into(), mode: Some(attributes.mode), user, group, create_dirs: true, backup: false };
@@ -79,7 +81,7 @@ fn put_back_file(path: &Path, bytes: &[u8], attributes: Attributes) -> Result<()
     Ok(())
 }
 
-fn put_back_link(path: &Path, target: &Path) -> io::Result<()> {
+fn restore_symlink(path: &Path, target: &Path) -> io::Result<()> {
     let directory = path.parent().unwrap_or(path);
     fs::create_dir_all(directory)?;
     let beside = files::temporary_sibling_path(path);
@@ -89,14 +91,15 @@ fn put_back_link(path: &Path, target: &Path) -> io::Result<()> {
 }
 
 pub(super) fn restore_owner(path: &Path, attributes: Attributes) {
-    // Only a privileged agent can give a file away. Any other agent owns the files that it writes.
+    // Ignore errors: only a privileged agent can change a file's owner. An unprivileged agent remains the owner of the
+    // files that it writes.
     let _ = lchown(path, Some(attributes.user), Some(attributes.group));
 }
 
-/// Removes a directory if it is empty and no symbolic link leads to it.
+/// Removes a directory if it is empty and its path contains no symbolic link.
 pub(super) fn remove_empty_directory(path: &Path) {
     if fs::canonicalize(path).is_ok_and(|resolved| resolved == path) {
-        // A directory that has other files stays.
+        // Ignore errors: a directory that contains other files is left in place.
         let _ = fs::remove_dir(path);
     }
 }

@@ -1,11 +1,12 @@
 //! The durable record of what a hub's templates have done on this node.
 //!
-//! Each step is recorded before it happens, so that the agent can finish it or take it back after a power cut:
+//! Each step is recorded before it happens, so that the agent can finish or undo the step after a power cut:
 //!
-//! - Before a template's first write, the ledger records what was at the path, and saves a copy of an existing file.
-//!   When the hub no longer assigns the template, that state returns and the template's command runs once more.
-//! - A command runs until it has succeeded for the template's current definition and output. Its start is recorded
-//!   too, so that a command that ends the agent does not run forever.
+//! - Before a template's first write, the ledger records the state of the path, and saves a copy of any existing file.
+//!   When the hub no longer assigns the template, the ledger restores that state and runs the template's command once
+//!   more.
+//! - A command is retried until it has succeeded for the template's current definition and output. Each start is
+//!   recorded too, so that a command that terminates the agent is not retried forever.
 //!
 //! ```text
 //! record.rs   one template's record, and the rules
@@ -32,7 +33,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use agent_core::fleet::report::FILE_KEPT;
+use agent_core::fleet::report::FILE_KEPT_NOTICE;
 use agent_runtime::task::{spawn, spawn_blocking};
 use agent_runtime::telemetry::Level;
 use tokio::sync::{Mutex, watch};
@@ -50,20 +51,21 @@ use super::runner::LogCallback;
 use super::settings::TemplateSettings;
 use super::staging::RenderedOutput;
 
-/// How long a failed command waits for the agent to begin stopping. A service manager that restarts the agent signals
-/// the agent and the command at about the same time.
-const STOP_SIGNAL_DELAY: Duration = Duration::from_millis(500);
+/// How long to wait after a command fails, to see whether the agent is being stopped. When a service manager restarts
+/// the agent, it signals the agent and the command at about the same time.
+const STOP_SIGNAL_WAIT_AFTER_FAILURE: Duration = Duration::from_millis(500);
 
-/// How long a stopping agent waits for a running command, which may itself be waiting for the agent to end.
+/// How long the agent waits for a running command during shutdown. The command may itself be waiting for the agent to
+/// exit.
 const COMMAND_GRACE_PERIOD: Duration = Duration::from_secs(2);
 
-/// How long a file that could not be taken back is reported.
+/// How long to show the notice about a file that could not be reverted.
 const KEPT_FILE_NOTICE_PERIOD: Duration = Duration::from_secs(600);
 
-/// An agent that has run for this long is not in a loop of restarts.
-const STEADY_UPTIME: Duration = Duration::from_secs(600);
+/// The uptime after which the agent is assumed not to be in a restart loop.
+const CRASH_LOOP_UPTIME_MAX: Duration = Duration::from_secs(600);
 
-/// The ledger of a hub's templates. Clones share their content.
+/// The ledger of a hub's templates. Clones share the same state.
 #[derive(Clone)]
 pub struct Ledger(Arc<Shared>);
 
@@ -73,7 +75,7 @@ struct Shared {
     command_turn: Mutex<()>,
     /// The destinations for which a command is running.
     running: parking_lot::Mutex<Vec<String>>,
-    /// The problems that are not errors of a running template, by destination.
+    /// The current problems, by destination. Errors of running templates are not included.
     problems: watch::Sender<BTreeMap<String, String>>,
     is_frozen: AtomicBool,
     opened: Instant,
@@ -113,13 +115,14 @@ impl Ledger {
         result
     }
 
-    /// The notice ends by itself, because nobody may be at the site to deal with the file.
+    /// Reports a file that could not be reverted. The notice expires automatically, because the site may have no
+    /// operator who can deal with the file.
     fn report_kept_file(&self, path: String) {
-        self.set_problem(&path, Some(FILE_KEPT));
+        self.set_problem(&path, Some(FILE_KEPT_NOTICE));
         let problems = self.0.problems.clone();
         spawn(async move {
             sleep(KEPT_FILE_NOTICE_PERIOD).await;
-            problems.send_modify(|all| all.retain(|known, problem| *known != path || problem != FILE_KEPT));
+            problems.send_modify(|all| all.retain(|known, problem| *known != path || problem != FILE_KEPT_NOTICE));
         });
     }
 
@@ -128,20 +131,25 @@ impl Ledger {
         self.0.store.lock().await.records().next().is_none()
     }
 
-    /// Subscribes to the problems that are not errors of a running template, by destination.
+    /// Subscribes to the current problems, by destination. Errors of running templates are not included.
     pub fn problems(&self) -> watch::Receiver<BTreeMap<String, String>> {
         self.0.problems.subscribe()
     }
 
-    /// Clears the problems, before another set of templates starts. Notices about kept files stay until they end.
+    /// Clears the problems before another set of templates starts. Notices about files that could not be reverted
+    /// remain until they expire.
     pub fn clear_problems(&self) {
-        self.0.problems.send_if_modified(|all| all.extract_if(.., |_, problem| problem != FILE_KEPT).count() > 0);
+        self.0
+            .problems
+            .send_if_modified(|all| all.extract_if(.., |_, problem| problem != FILE_KEPT_NOTICE).count() > 0);
     }
 
     pub(crate) fn set_problem(&self, destination: &str, problem: Option<&str>) {
         self.0.problems.send_if_modified(|all| match problem {
             Some(problem) => all.insert(destination.to_owned(), problem.to_owned()).as_deref() != Some(problem),
-            None => all.get(destination).is_some_and(|known| known != FILE_KEPT) && all.remove(destination).is_some(),
+            None => {
+                all.get(destination).is_some_and(|known| known != FILE_KEPT_NOTICE) && all.remove(destination).is_some()
+            }
         });
     }
 
@@ -154,7 +162,7 @@ impl Ledger {
         self.0.is_frozen.load(Ordering::SeqCst)
     }
 
-    /// Records that the agent stops in an orderly way, after giving a running command a short time to finish.
+    /// Gives any running command a short time to finish, then records that the agent is stopping in an orderly way.
     pub async fn close(&self) {
         self.freeze();
         drop(timeout(COMMAND_GRACE_PERIOD, self.0.command_turn.lock()).await);
@@ -175,7 +183,7 @@ impl Ledger {
         template: TemplateSettings,
         product: Arc<RenderedOutput>,
     ) -> Result<Claim, String> {
-        let is_steady = self.0.opened.elapsed() >= STEADY_UPTIME;
+        let is_steady = self.0.opened.elapsed() >= CRASH_LOOP_UPTIME_MAX;
         self.with_store(move |store| claim::claim(store, &template, &product, is_steady)).await
     }
 
@@ -189,8 +197,8 @@ impl Ledger {
         self.with_store(move |store| store.update(&destination, |record| record.run.finish(true))).await;
     }
 
-    /// Runs a command for these templates, and for the removed templates that wait for the same command. Dropping the
-    /// future does not interrupt the command.
+    /// Runs a command on behalf of the templates in `destinations`, and of any removed templates that still need the
+    /// same command. Dropping the future does not interrupt the command.
     pub(crate) async fn run_command(&self, name: &str, exec: &Exec, destinations: Vec<String>) -> Result<(), String> {
         let (ledger, name, exec) = (self.clone(), name.to_owned(), exec.clone());
         task_result(spawn(ledger.run_and_record(name, exec, destinations)).await).await
@@ -199,11 +207,11 @@ impl Ledger {
     async fn run_and_record(self, name: String, exec: Exec, mut destinations: Vec<String>) -> Result<(), String> {
         let _turn = self.0.command_turn.lock().await;
         if self.is_frozen() {
-            // The command remains due, and runs after the next start.
+            // The command remains due, and runs after the agent's next start.
             return Ok(());
         }
         let start = move |store: &mut Store| {
-            let is_waiting = |record: &&Record| record.owed_removal_command().is_some_and(|owed| owed.name == name);
+            let is_waiting = |record: &&Record| record.pending_removal_command().is_some_and(|owed| owed.name == name);
             destinations.extend(store.records().filter(is_waiting).map(|record| record.destination.clone()));
             destinations.iter().for_each(|destination| store.update(destination, |record| record.run.start()));
             destinations
@@ -215,7 +223,7 @@ impl Ledger {
         self.0.running.lock().clone_from(&destinations);
         let result = program::run(&exec, &Vec::new()).await;
         if result.is_err() {
-            sleep(STOP_SIGNAL_DELAY).await;
+            sleep(STOP_SIGNAL_WAIT_AFTER_FAILURE).await;
         }
         if self.is_frozen() {
             self.record_result_during_stop(result.is_ok()).await;
@@ -239,14 +247,14 @@ impl Ledger {
         let failure =
             result.as_ref().err().map(|reason| format!("the command of the removed template failed: {reason}"));
         failure.iter().for_each(|failure| store.log(Level::Error, &format!("{destination}: {failure}")));
-        let is_retried = record.owed_removal_command().is_some();
+        let is_retried = record.pending_removal_command().is_some();
         self.set_problem(destination, failure.as_deref().filter(|_| is_retried && removal.command_worked));
         if !is_retried {
             store.forget(destination);
         }
     }
 
-    /// Takes back the files of the templates that are no longer assigned. Returns whether nothing must be retried.
+    /// Reverts the files of the templates that are no longer assigned. Returns true if nothing needs to be retried.
     pub async fn take_back_files(&self, assignment: &Assignment) -> bool {
         let is_assigned = |record: &Record| assignment.destinations.contains(&record.destination);
         if self.is_frozen() || self.0.store.lock().await.records().all(is_assigned) {
@@ -256,7 +264,7 @@ impl Ledger {
         let take_back = move |store: &mut Store| {
             let with_files = store.records().filter(|record| !record.files.is_empty());
             let destinations: Vec<String> = with_files.map(|record| record.destination.clone()).collect();
-            let errors = removal::take_back_unassigned(store, &assignment);
+            let errors = removal::revert_unassigned_templates(store, &assignment);
             for destination in destinations.iter().filter(|known| !assignment.destinations.contains(*known)) {
                 ledger.set_problem(destination, errors.get(destination).map(String::as_str));
             }
@@ -265,30 +273,31 @@ impl Ledger {
         self.with_store(take_back).await
     }
 
-    /// Runs the commands of the templates whose files have been taken back. Returns whether nothing must be retried.
+    /// Runs the commands of the templates whose files have been reverted. Returns true if nothing needs to be retried.
     pub async fn run_removal_commands(&self, assignment: &Assignment) -> bool {
-        for (name, exec) in self.owed_removal_commands(assignment).await {
+        for (name, exec) in self.pending_removal_commands(assignment).await {
             if !self.is_frozen() {
                 (self.0.report)(Level::Info, &format!("executing command {name:?} for a removed template"));
-                // A failure stays in the records.
+                // Ignore the error: the ledger's records already track the failure.
                 let _ = self.run_command(&name, &exec, Vec::new()).await;
             }
         }
-        self.owed_removal_commands(assignment).await.is_empty()
+        self.pending_removal_commands(assignment).await.is_empty()
     }
 
-    /// Omits the commands that the site no longer permits.
-    async fn owed_removal_commands(&self, assignment: &Assignment) -> BTreeMap<String, Exec> {
+    /// Returns the commands that must still run for removed templates. Omits the commands that the site no longer
+    /// permits.
+    async fn pending_removal_commands(&self, assignment: &Assignment) -> BTreeMap<String, Exec> {
         let resolve = |NamedCommand { name, timeout }: &NamedCommand| {
             let command = assignment.commands.get(name)?.clone();
             Some((name.clone(), Exec { command, timeout: *timeout, ..Exec::default() }))
         };
         let store = self.0.store.lock().await;
         let removed = store.records().filter(|record| !assignment.destinations.contains(&record.destination));
-        removed.filter_map(Record::owed_removal_command).filter_map(resolve).collect()
+        removed.filter_map(Record::pending_removal_command).filter_map(resolve).collect()
     }
 
-    /// Gives all files to the node, after the site has left its hub.
+    /// Stops tracking all files and leaves them in place on the node. Used after the site has left its hub.
     pub async fn release_files(&self) {
         if self.is_empty().await {
             return;
@@ -301,7 +310,7 @@ impl Ledger {
     }
 }
 
-/// Returns the result of a task that nothing aborts.
+/// Returns the result of a task. The task must not be one that can be aborted.
 async fn task_result<T>(joined: Result<T, JoinError>) -> T {
     match joined {
         Ok(result) => result,

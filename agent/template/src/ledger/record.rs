@@ -1,4 +1,4 @@
-//! What the ledger knows about one template, and the rules that follow from it. No I/O.
+//! The ledger's record of one template, and the rules that operate on that record. No I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -8,14 +8,16 @@ use agent_core::digest::Digest;
 use agent_core::fleet::blob::BlobRef;
 use serde::{Deserialize, Serialize};
 
-/// How often a command is started for the same content if the agent never sees it end.
+/// The maximum number of times that a command is started for the same content if the agent never sees the command
+/// finish.
 pub(super) const UNFINISHED_STARTS_MAX: u32 = 3;
 
-/// How often a command is started for the same content if the agent is asked to stop during each run.
-const STOPPED_STARTS_MAX: u32 = 2;
+/// The maximum number of times that a command is started for the same content if the agent is asked to stop during each
+/// run.
+const INTERRUPTED_STARTS_MAX: u32 = 2;
 
-/// How often the command of a removed template may fail, which takes about four minutes. A command that needs the
-/// removed file can never succeed.
+/// The maximum number of times that the command of a removed template may fail. These attempts take about 4 minutes in
+/// total. The limit exists because a command that needs the removed file can never succeed.
 pub(super) const REMOVAL_FAILURES_MAX: u32 = 8;
 
 /// The permissions and the owner of a file.
@@ -27,7 +29,7 @@ pub(super) struct Attributes {
     pub group: u32,
 }
 
-/// What is at a path.
+/// The state of a path on disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Found {
     Nothing,
@@ -51,9 +53,10 @@ impl Found {
 pub(super) struct ManagedFile {
     /// What was at the path before the template's first write.
     pub original: Found,
-    /// Whether `original` may be the work of an agent that kept no ledger.
+    /// Whether `original` may have been written by an agent that kept no ledger.
     pub is_origin_unknown: bool,
-    /// The template's contents that the file may have. A power cut can leave the content from before or after a write.
+    /// The rendered contents that the file may currently have. There can be more than one, because a power cut during a
+    /// write can leave either the old or the new content.
     pub contents: Vec<BlobRef>,
     /// Whether a write is known to have succeeded.
     pub is_written: bool,
@@ -64,7 +67,8 @@ pub(super) struct ManagedFile {
 pub(super) enum Undo {
     /// The template has left nothing at the path.
     Nothing,
-    /// What was there before the template returns. If there was nothing, the file is deleted.
+    /// The state from before the template's first write is restored. If the path did not exist then, the file is
+    /// deleted.
     PutBack,
     /// The file stays, for this reason.
     Keep(&'static str),
@@ -76,17 +80,18 @@ impl ManagedFile {
     }
 
     /// Whether `found` has content from the template.
-    pub fn is_rendered(&self, found: &Found) -> bool {
+    pub fn matches_rendered_content(&self, found: &Found) -> bool {
         self.contents.iter().any(|content| found.matches(*content, None))
     }
 
-    /// Whether the template has taken over the path. Until then, whatever is there counts as the original.
-    pub fn is_taken_over(&self, found: &Found) -> bool {
-        self.is_written || self.is_rendered(found)
+    /// Whether the template has written to the path. Until that first write, anything found at the path counts as the
+    /// original.
+    pub fn has_template_written(&self, found: &Found) -> bool {
+        self.is_written || self.matches_rendered_content(found)
     }
 
     /// Records that `content` is about to replace `found`.
-    pub fn expect_write(&mut self, found: &Found, content: BlobRef) {
+    pub fn record_planned_write(&mut self, found: &Found, content: BlobRef) {
         if !(found.matches(content, None) && self.contents.contains(&content)) {
             self.contents.retain(|known| *known != content && found.matches(*known, None));
             self.contents.push(content);
@@ -96,9 +101,9 @@ impl ManagedFile {
     pub fn undo(&self, found: &Found) -> Undo {
         if self.is_origin_unknown {
             Undo::Keep("an older agent rendered it, and did not record what was there before")
-        } else if *found == self.original || !self.is_taken_over(found) {
+        } else if *found == self.original || !self.has_template_written(found) {
             Undo::Nothing
-        } else if *found == Found::Nothing || self.is_rendered(found) {
+        } else if *found == Found::Nothing || self.matches_rendered_content(found) {
             Undo::PutBack
         } else {
             Undo::Keep("it was changed on this node")
@@ -121,12 +126,12 @@ pub(super) struct CommandRun {
     /// The digest of the definition and the output.
     pub receipt: Option<Digest>,
     pub is_done: bool,
-    /// The consecutive starts whose end the agent did not see.
+    /// The number of consecutive times that the command was started and the agent did not see it finish.
     pub unfinished_starts: u32,
 }
 
 impl CommandRun {
-    /// Records that the files are about to get the state that `receipt` identifies.
+    /// Records that the files are about to be written with the definition and output that `receipt` identifies.
     pub fn expect(&mut self, receipt: Digest, files_change: bool) {
         if self.receipt != Some(receipt) {
             *self = CommandRun { receipt: Some(receipt), ..CommandRun::default() };
@@ -138,7 +143,7 @@ impl CommandRun {
         !self.is_done && !self.is_abandoned()
     }
 
-    /// Whether the agent has ended during the command so often that the command is presumably the cause.
+    /// Whether the agent has exited during the command so many times that the command presumably causes the exits.
     pub fn is_abandoned(&self) -> bool {
         !self.is_done && self.unfinished_starts >= UNFINISHED_STARTS_MAX
     }
@@ -151,11 +156,12 @@ impl CommandRun {
         (self.is_done, self.unfinished_starts) = (succeeded, 0);
     }
 
-    /// Records that the agent was asked to stop during the command. If that cuts the command short, it runs again. If it
-    /// happens again, the command presumably restarts the agent, and has done its work. The start still counts as
-    /// unfinished, so that a file that changes at each restart causes no endless restarts.
+    /// Records that the agent was asked to stop while the command was running. A command that is interrupted in this
+    /// way runs once more. After a second interruption the command counts as done, because the command itself
+    /// presumably restarts the agent. `unfinished_starts` is not reset, even on success. Otherwise, a file that changes
+    /// at each restart could cause endless restarts.
     pub fn finish_during_stop(&mut self, succeeded: bool) {
-        self.is_done = succeeded || self.unfinished_starts >= STOPPED_STARTS_MAX;
+        self.is_done = succeeded || self.unfinished_starts >= INTERRUPTED_STARTS_MAX;
     }
 }
 
@@ -171,7 +177,8 @@ pub(super) struct NamedCommand {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct Removal {
-    /// Whether the command worked before the removal. Only then is its failure a problem.
+    /// Whether the command had succeeded before the removal. If it had not, a failure during the removal is not
+    /// reported as a problem.
     pub command_worked: bool,
     pub failures: u32,
 }
@@ -187,13 +194,13 @@ pub(super) struct Record {
     pub directories: BTreeSet<PathBuf>,
     pub command: Option<NamedCommand>,
     pub run: CommandRun,
-    /// Whether an agent without a ledger has rendered the template, and this agent has not yet.
+    /// Whether an agent without a ledger has rendered the template, and this agent has not rendered it yet.
     pub predates_ledger: bool,
     pub removal: Option<Removal>,
 }
 
 impl Record {
-    /// Records that the files are about to be taken back, after which the command must run.
+    /// Records that the files are about to be reverted, and that the command must run afterward.
     pub fn begin_removal(&mut self) {
         if self.removal.is_none() {
             self.removal = Some(Removal { command_worked: self.run.is_done, failures: 0 });
@@ -201,8 +208,8 @@ impl Record {
         }
     }
 
-    /// The command that must run now that all files have been taken back.
-    pub fn owed_removal_command(&self) -> Option<&NamedCommand> {
+    /// The command that must still run for a removed template. Returns `None` until all files have been reverted.
+    pub fn pending_removal_command(&self) -> Option<&NamedCommand> {
         let may_retry = self.removal.is_some_and(|removal| removal.failures < REMOVAL_FAILURES_MAX);
         self.command.as_ref().filter(|_| may_retry && self.files.is_empty() && self.run.is_owed())
     }
@@ -216,16 +223,16 @@ mod tests {
         Found::File(BlobRef::of(text.as_bytes()), Attributes { mode: 0o644, user: 0, group: 0 })
     }
 
-    fn written_over(original: Found, text: &str) -> ManagedFile {
+    fn managed_file_replacing(original: Found, text: &str) -> ManagedFile {
         let mut managed = ManagedFile::new(original.clone(), false);
-        managed.expect_write(&original, BlobRef::of(text.as_bytes()));
+        managed.record_planned_write(&original, BlobRef::of(text.as_bytes()));
         ManagedFile { is_written: true, ..managed }
     }
 
     #[test]
     fn undo_restores_the_original_unless_someone_else_changed_the_rendered_file() {
         for original in [Found::Nothing, file("local"), Found::Link("missing".into())] {
-            let managed = written_over(original.clone(), "hub");
+            let managed = managed_file_replacing(original.clone(), "hub");
             assert_eq!((managed.undo(&file("hub")), managed.undo(&original)), (Undo::PutBack, Undo::Nothing));
             for replacement in [file("edited"), Found::Link("elsewhere".into()), Found::Other] {
                 assert!(matches!(managed.undo(&replacement), Undo::Keep(_)), "{replacement:?}");
@@ -235,23 +242,23 @@ mod tests {
 
     #[test]
     fn undo_recreates_a_deleted_file_only_if_the_template_had_overwritten_it() {
-        assert_eq!(written_over(file("local"), "hub").undo(&Found::Nothing), Undo::PutBack);
+        assert_eq!(managed_file_replacing(file("local"), "hub").undo(&Found::Nothing), Undo::PutBack);
         assert_eq!(ManagedFile::new(file("local"), false).undo(&Found::Nothing), Undo::Nothing);
     }
 
     #[test]
     fn undo_keeps_a_file_whose_origin_is_unknown() {
-        let managed = ManagedFile { is_origin_unknown: true, ..written_over(file("old"), "hub") };
+        let managed = ManagedFile { is_origin_unknown: true, ..managed_file_replacing(file("old"), "hub") };
         assert!(matches!(managed.undo(&file("hub")), Undo::Keep(_)));
         assert_eq!(managed.saved_copy(), None);
     }
 
     #[test]
-    fn both_old_and_new_contents_count_as_rendered_after_an_interrupted_write() {
-        let mut managed = written_over(Found::Nothing, "1");
-        managed.expect_write(&file("1"), BlobRef::of(b"2"));
-        managed.expect_write(&file("2"), BlobRef::of(b"3"));
-        assert_eq!(["1", "2", "3"].map(|text| managed.is_rendered(&file(text))), [false, true, true]);
+    fn a_file_counts_as_rendered_with_its_old_or_new_contents_after_an_interrupted_write() {
+        let mut managed = managed_file_replacing(Found::Nothing, "1");
+        managed.record_planned_write(&file("1"), BlobRef::of(b"2"));
+        managed.record_planned_write(&file("2"), BlobRef::of(b"3"));
+        assert_eq!(["1", "2", "3"].map(|text| managed.matches_rendered_content(&file(text))), [false, true, true]);
     }
 
     #[test]
@@ -267,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_that_keeps_failing_remains_due_to_run() {
+    fn a_command_remains_pending_after_repeated_failures() {
         let mut run = CommandRun::default();
         for _ in 0..10 {
             run.start();
@@ -276,8 +283,9 @@ mod tests {
         assert!(run.is_owed());
     }
 
-    /// Counts the starts of a command in ten runs of the agent, each of which ends during the command.
-    fn starts_in_ten_runs(files_change: bool, end: fn(&mut CommandRun)) -> u32 {
+    /// Simulates 10 runs of the agent and returns how many times the command is started. Whenever the command starts,
+    /// the agent exits while the command is still running.
+    fn count_starts_in_ten_runs(files_change: bool, end: fn(&mut CommandRun)) -> u32 {
         let (mut run, mut starts) = (CommandRun::default(), 0);
         for _ in 0..10 {
             run.expect(Digest::of(b"1"), files_change);
@@ -291,22 +299,22 @@ mod tests {
     }
 
     #[test]
-    fn a_command_that_succeeds_while_the_agent_stops_runs_once() {
-        assert_eq!(starts_in_ten_runs(false, |run| run.finish_during_stop(true)), 1);
+    fn a_command_is_not_repeated_if_it_succeeds_during_agent_shutdown() {
+        assert_eq!(count_starts_in_ten_runs(false, |run| run.finish_during_stop(true)), 1);
     }
 
     #[test]
-    fn a_command_that_a_stop_of_the_agent_interrupts_runs_once_more() {
-        assert_eq!(starts_in_ten_runs(false, |run| run.finish_during_stop(false)), 2);
+    fn a_command_is_retried_once_if_agent_shutdown_interrupts_it() {
+        assert_eq!(count_starts_in_ten_runs(false, |run| run.finish_during_stop(false)), 2);
     }
 
     #[test]
-    fn a_command_that_keeps_being_interrupted_is_retried_a_limited_number_of_times() {
-        assert_eq!(starts_in_ten_runs(false, |_| {}), UNFINISHED_STARTS_MAX);
+    fn retries_are_limited_if_the_outcome_of_a_command_is_never_recorded() {
+        assert_eq!(count_starts_in_ten_runs(false, |_| {}), UNFINISHED_STARTS_MAX);
     }
 
     #[test]
-    fn agent_restarts_are_limited_even_if_the_rendered_file_changes_on_every_start() {
-        assert_eq!(starts_in_ten_runs(true, |run| run.finish_during_stop(true)), UNFINISHED_STARTS_MAX);
+    fn a_command_cannot_restart_the_agent_forever_even_if_the_rendered_file_keeps_changing() {
+        assert_eq!(count_starts_in_ten_runs(true, |run| run.finish_during_stop(true)), UNFINISHED_STARTS_MAX);
     }
 }

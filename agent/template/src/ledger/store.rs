@@ -24,7 +24,7 @@ const RECEIPTS_FILE: &str = "hub-template-receipts.json";
 /// The maximum size of one original file, in bytes.
 pub(super) const COPY_BYTES_MAX: u64 = durable_file::FILE_BYTES_MAX;
 
-/// The maximum size of all original files, in bytes.
+/// The maximum total size of the saved original files, in bytes.
 const ALL_COPIES_BYTES_MAX: u64 = 32 << 20;
 
 pub(super) struct Store {
@@ -34,7 +34,7 @@ pub(super) struct Store {
     /// The destinations whose record on disk is outdated.
     unsaved: BTreeSet<String>,
     copies_in_memory: BTreeMap<Digest, Vec<u8>>,
-    /// The files that could not be taken back, and that the ledger has yet to report.
+    /// The files that could not be reverted and have not been reported yet.
     pub kept_files: Vec<PathBuf>,
     report: LogCallback,
 }
@@ -51,7 +51,8 @@ impl Store {
         store
     }
 
-    /// Skips unreadable records. Their files then count as the node's own, and are never deleted.
+    /// Loads the records from `directory`, and skips unreadable ones. The files of a skipped record count as the node's
+    /// own files, and are never deleted.
     fn load_records(&mut self, directory: &Path) {
         let paths = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
         for path in paths.filter(|path| path.extension().is_some_and(|extension| extension == "json")) {
@@ -71,7 +72,7 @@ impl Store {
             }
         }
         if self.unsaved.is_empty() {
-            // If the file stays, the next start imports it again.
+            // Ignore errors: if the file cannot be removed, the next start imports it again.
             let _ = durable_file::remove_durably(path);
         }
     }
@@ -90,7 +91,8 @@ impl Store {
         self.records.get(destination).cloned().unwrap_or_else(new)
     }
 
-    /// Replaces a record, and writes it unless the disk already has it. After an error, only the memory has it.
+    /// Replaces a record, and writes it to disk unless the stored version is identical. If the write fails, the new
+    /// record exists only in memory.
     pub fn put(&mut self, record: Record) -> io::Result<()> {
         let destination = record.destination.clone();
         if self.records.get(&destination) == Some(&record) && !self.unsaved.contains(&destination) {
@@ -108,7 +110,8 @@ impl Store {
         Ok(())
     }
 
-    /// Replaces a record for work that must go on while the data directory is full.
+    /// Replaces a record, and only logs a warning if the write fails. Use this for work that must continue while the
+    /// data directory is full.
     pub fn put_or_warn(&mut self, record: Record) {
         if let Err(error) = self.put(record) {
             self.log(Level::Warn, &format!("could not record the state of a template from the hub: {error}"));
@@ -133,7 +136,7 @@ impl Store {
         }
     }
 
-    /// Saves the content of an original file. `pending` is the record that is about to refer to it.
+    /// Saves a copy of an original file. `pending` is the record that is about to refer to the copy.
     pub fn save_copy(&mut self, bytes: Vec<u8>, pending: &Record) -> io::Result<()> {
         let content = BlobRef::of(&bytes);
         let all: BTreeSet<BlobRef> = self.records().chain([pending]).flat_map(copies_of).chain([content]).collect();
@@ -163,7 +166,7 @@ impl Store {
         for content in previous.iter().flat_map(copies_of) {
             if self.records().flat_map(copies_of).all(|used| used != content) {
                 self.copies_in_memory.remove(&content.digest);
-                // A copy that stays only takes up space.
+                // Ignore errors: a leftover copy only takes up space.
                 let _ = self.copy_path(content).map(fs::remove_file);
             }
         }

@@ -1,4 +1,4 @@
-//! Writes files through the ledger, and takes them back.
+//! Tests writing files through the ledger and reverting them.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
@@ -46,7 +46,8 @@ impl Node {
         TemplateSettings { is_confined: true, ledger, command_name, ..template }
     }
 
-    /// Writes files with these paths below the template's destination. The empty path is the destination itself.
+    /// Writes a file at each of `paths`, relative to the template's destination. An empty path means the destination
+    /// itself.
     async fn write_files(template: TemplateSettings, paths: &[&str], text: &str) -> Result<(), String> {
         let files = paths.iter().map(|path| File { path: (*path).to_owned(), content: text.into() }).collect();
         let product = Arc::new(RenderedOutput::of_plugin(files, &template.destination));
@@ -77,7 +78,7 @@ impl Node {
 }
 
 #[tokio::test]
-async fn cleanup_removes_a_directory_created_for_templates_once_it_is_empty() {
+async fn cleanup_removes_a_directory_created_for_templates_once_its_last_rendered_file_is_gone() {
     let node = Node::new();
     node.render("new/deep/a", "1").await;
     node.render("new/deep/b", "1").await;
@@ -146,14 +147,14 @@ async fn cleanup_keeps_a_rendered_file_that_was_overwritten_locally() {
 }
 
 #[tokio::test]
-async fn a_file_that_cannot_be_taken_back_is_reported_as_a_notice() {
+async fn cleanup_reports_a_notice_if_it_cannot_revert_a_file() {
     let node = Node::new();
     node.render("a", "hub").await;
     fs::write(node.path("a"), "local").unwrap();
     let ledger = node.ledger().await;
     assert!(ledger.take_back_files(&node.assignment(&[])).await);
     ledger.clear_problems();
-    assert_eq!(Vec::from_iter(ledger.problems().borrow().values().cloned()), [FILE_KEPT]);
+    assert_eq!(Vec::from_iter(ledger.problems().borrow().values().cloned()), [FILE_KEPT_NOTICE]);
 }
 
 #[tokio::test]

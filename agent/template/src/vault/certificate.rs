@@ -1,7 +1,7 @@
 //! Obtains certificates for the `pkiCert` template function.
 //!
 //! Vault issues a new certificate for every request. After a restart, the certificate in the template's files is
-//! therefore reused until it is due for replacement by Vault's clock.
+//! therefore reused until Vault's clock shows that it is due for replacement.
 
 use std::time::Duration;
 
@@ -19,17 +19,18 @@ use super::lease::{Lease, new_certificate_lifetime, refresh_delay};
 use super::settings::VaultSettings;
 use super::stored::read_certificate;
 
-/// How long a certificate from a file waits for Vault's time, before the local clock decides whether it is reused.
+/// The timeout of the request for Vault's time. After a timeout, the local clock decides whether a certificate from a
+/// file is reused.
 const TIME_REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The longest time between requests for Vault's time while Vault is unreachable.
-const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
+const TIME_REQUEST_INTERVAL_MAX: Duration = Duration::from_secs(60);
 
 /// Where an earlier run may have left a certificate.
 pub struct CertificateReuse {
     /// The template's files.
     pub files: CertificateFiles,
-    /// Whether a valid certificate that is due for replacement is used until Vault has issued the next one.
+    /// Whether a certificate that is due for replacement but still valid may be used until Vault has issued a new one.
     pub accepts_due: bool,
 }
 
@@ -37,7 +38,8 @@ pub struct CertificateReuse {
 pub struct ReusedCertificate {
     pub value: Value,
     pub lease: Lease,
-    /// Whether Vault has told its time. If not, the lease only says when to examine the file again.
+    /// Whether Vault responded to the request for its current time. If not, `lease` only determines when the stored
+    /// certificate is checked again.
     pub is_confirmed: bool,
 }
 
@@ -52,17 +54,22 @@ impl Vault {
         let (files, parameters) = (reuse.files.clone(), query.parameters.clone());
         let read = spawn_blocking(move || read_certificate(&files, &parameters));
         let (value, (from_ms, until_ms)) = read.await.ok()??;
-        // Any response has Vault's time. This request needs no token, and is exempt from rate limits.
+        // Request the health endpoint to get Vault's time, which every response contains. This endpoint needs no token
+        // and is exempt from rate limits.
         let request = self.exchange(&self.settings.endpoint, Call::get("/v1/sys/health"), "");
         let is_confirmed = matches!(timeout(TIME_REQUEST_TIMEOUT, request).await, Ok(Ok(_)));
-        // A device without a real-time clock or an uplink starts with a time before the certificate was issued.
+        // If Vault did not respond, treat a negative age as zero. A device without a real-time clock or an uplink can
+        // boot with a time that is earlier than the certificate's issue time.
         let age_ms = self.clock.now_ms().checked_sub(from_ms).or((!is_confirmed).then_some(0))?;
         let age = Duration::from_millis(age_ms);
         let lifetime = Duration::from_millis(until_ms.saturating_sub(from_ms));
         let wait = refresh_delay(lifetime, &self.settings).checked_sub(age);
         let wait = wait.or((accepts_due && age < lifetime).then_some(Duration::ZERO))?;
-        let wait =
-            if is_confirmed { wait } else { wait.min(RECHECK_INTERVAL).min(self.settings.default_lease_duration) };
+        let wait = if is_confirmed {
+            wait
+        } else {
+            wait.min(TIME_REQUEST_INTERVAL_MAX).min(self.settings.default_lease_duration)
+        };
         Some(ReusedCertificate { value, lease: Lease::Fixed(wait), is_confirmed })
     }
 }

@@ -65,7 +65,7 @@ impl VaultError {
         let mut escaped = Redactor::default();
         values.iter().for_each(|value| escaped.add_secret(value));
         let message = escaped.apply(values.iter().fold(message, |message, value| message.replace(*value, "*")));
-        // Vault may quote a part of a value.
+        // Also mask the parts of each value, because Vault may quote only a part.
         let parts = values.iter().flat_map(|value| value.split(|letter: char| !letter.is_alphanumeric()));
         let parts = parts.filter(|part| part.len() > 3);
         VaultError::Status(status, parts.fold(message, |message, part| message.replace(part, "*")))
@@ -135,7 +135,7 @@ impl Vault {
         if !response.as_ref().is_err_and(VaultError::is_rejection) {
             return response;
         }
-        // The engine may have been replaced, or upgraded to KV version 2.
+        // Look up the mount again, because the secrets engine may have been replaced or upgraded to KV version 2.
         self.mounts.forget(&known);
         let current = self.find_mount(&path, token).await?;
         if current == known || current == Mount::default() { response } else { send_to(&current).await }
@@ -163,13 +163,14 @@ impl Vault {
         let (target, path) = (call.target(), call.path.clone());
         let timed_out = |_| VaultError::Other(format!("Vault did not respond within {TIMEOUT:?}"));
         let response = timeout(TIMEOUT, transport.send(call)).await.map_err(timed_out)?;
-        // The error quotes the URL, whose query string may be secret.
+        // Remove the query string from the URL in the error message, because the query string may be secret.
         let response = response.map_err(|error| VaultError::Other(error.to_string().replace(&target, &path)))?;
         self.clock.observe(&response);
         Ok(response)
     }
 
-    /// Creates the transport for one request, so that renewed certificate files are used.
+    /// Creates a new transport for each request, so that the request uses the current TLS certificate files even after
+    /// they have been renewed.
     async fn create_transport(&self, to: &Endpoint, token: &str) -> Result<HttpTransport, VaultError> {
         let VaultSettings { tls, ca_pem, namespace, user_agent, .. } = &self.settings;
         let (address, basic_auth) = (to.address.clone(), to.basic_auth.clone());
@@ -218,7 +219,8 @@ fn decode_response(response: &RawResponse) -> Result<Json, VaultError> {
             let lists = ["errors", "warnings"].into_iter().filter_map(|list| body[list].as_array());
             let from_gateway = [&body["message"], &body["error"]];
             let messages: Vec<&str> = lists.flatten().chain(from_gateway).filter_map(Json::as_str).collect();
-            // Vault explains a 404 only if the path is wrong, which must not be taken for an empty list.
+            // Vault adds a message to a 404 only if the path is wrong. Report that case as a failure, so that it is not
+            // mistaken for an empty list.
             if status == 404 && messages.is_empty() { Err(VaultError::NotFound) } else { failed(&messages.join("; ")) }
         }
     }

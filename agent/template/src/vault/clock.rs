@@ -1,4 +1,5 @@
-//! Follows Vault's clock. It decides when a certificate expires, and a device's own clock may be wrong.
+//! Tracks Vault's clock, because that clock determines when a certificate expires and a device's own clock may be
+//! wrong.
 
 use agent_api::RawResponse;
 use agent_core::state::tables::UnixMs;
@@ -21,7 +22,8 @@ impl VaultClock {
         }
     }
 
-    /// Returns Vault's time, which may be up to a second behind, or the local time if no response has had a date.
+    /// Returns an estimate of Vault's time, which may lag by up to a second. Returns the local time if no response has
+    /// included a `Date` header.
     pub fn now_ms(&self) -> UnixMs {
         let observed = *self.0.lock();
         observed.map_or_else(|| SystemClock.wall_ms(), |(time_ms, at)| time_ms + at.elapsed().as_millis() as u64)

@@ -33,7 +33,8 @@ impl fmt::Debug for Endpoint {
 }
 
 impl Endpoint {
-    /// Parses `[SCHEME://][USER:PASSWORD@]HOST[:PORT][/PATH]` or `unix://PATH`. `https` applies if there is no scheme.
+    /// Parses `[SCHEME://][USER:PASSWORD@]HOST[:PORT][/PATH]` or `unix://PATH`. If the URL has no scheme, the `https`
+    /// argument decides whether TLS is used.
     pub fn parse(url: &str, https: bool) -> Result<Endpoint, AddressError> {
         let (https, rest) = match url.trim().split_once("://") {
             None => (https, url.trim()),
@@ -57,8 +58,9 @@ impl Endpoint {
         })
     }
 
-    /// Returns the active node's endpoint, from the `Location` header with which this standby node answered a request
-    /// for `api_path`. Rejects a redirect from HTTPS to HTTP, which would expose the token.
+    /// Returns the endpoint of the active node to which a standby node (`self`) redirected a request for `api_path`.
+    /// `location` is the redirect's `Location` header. Rejects a redirect from HTTPS to HTTP, which would expose the
+    /// token.
     pub fn follow_redirect(&self, location: &str, api_path: &str) -> Result<Endpoint, AddressError> {
         let (scheme, rest) = without_query(location).split_once("://").unwrap_or_default();
         let (host, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
@@ -84,7 +86,7 @@ fn segments(path: &str) -> impl Iterator<Item = &str> {
     path.split('/').filter(|segment| !matches!(*segment, "" | "."))
 }
 
-/// Removes the empty and `.` segments of a path, which Vault would answer with a redirect.
+/// Removes the empty and `.` segments of a path, because Vault responds with a redirect if a path has such segments.
 pub fn clean_path(path: &str) -> String {
     segments(path).collect::<Vec<_>>().join("/")
 }

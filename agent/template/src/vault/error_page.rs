@@ -1,11 +1,12 @@
 //! Extracts the reason from an error response that is not JSON, such as the page of a reverse proxy.
 
-/// Returns the title of an HTML page, its first text if it has no title, or the first line of plain text. The result may
-/// quote the request, so secrets must be masked before it is shortened or shown.
+/// Returns the reason that an error page gives. For HTML, the reason is the title, or the first text if the page has no
+/// title. For plain text, it is the first line. The reason may quote the request, so the caller must mask secrets
+/// before shortening or showing it.
 pub fn reason(body: &[u8]) -> String {
     let text = String::from_utf8_lossy(body);
     let text = text.trim_start_matches('\u{feff}').trim();
-    // Broken JSON may be a part of a secret.
+    // Return no reason for broken JSON, binary data or PEM, because the body may contain part of a secret.
     if text.starts_with(['{', '[']) || text.contains('\0') || text.contains("-----BEGIN") {
         return String::new();
     }

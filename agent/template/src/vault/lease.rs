@@ -65,12 +65,12 @@ impl Lease {
             (Some(_), Some(lifetime)) => return Lease::expiring_after(lifetime, settings),
             _ => {}
         }
-        if is_write && let Some(lifetime) = issued_lifetime(data, now_ms) {
+        if is_write && let Some(lifetime) = unleased_secret_lifetime(data, now_ms) {
             return Lease::expiring_after(lifetime, settings);
         }
         // For KV version 1, the lease duration is only a hint, and is 32 days by default.
         let hint = lifetime.map_or(Duration::MAX, |hint| refresh_delay(hint, settings).max(INTERVAL_MIN));
-        Lease::until_rotation(data).unwrap_or(Lease::Fixed(hint.min(settings.default_lease_duration)))
+        Lease::for_rotating_password(data).unwrap_or(Lease::Fixed(hint.min(settings.default_lease_duration)))
     }
 
     /// Returns the lease of a secret that cannot be renewed.
@@ -80,33 +80,34 @@ impl Lease {
 
     /// Returns the lease of a static role's password, which Vault rotates just after the TTL ends. Returns `None` for
     /// other secrets.
-    fn until_rotation(data: &Json) -> Option<Lease> {
+    fn for_rotating_password(data: &Json) -> Option<Lease> {
         let rotates = data.get("rotation_period").or(data.get("rotation_schedule")).is_some() && data["ttl"].is_i64();
         rotates.then(|| positive_seconds(&data["ttl"]).map_or(Lease::Overdue, |ttl| Lease::Fixed(ttl + INTERVAL_MIN)))
     }
 }
 
 /// Returns the lifetime of a new AppRole secret ID or certificate. Both expire, but have no lease.
-fn issued_lifetime(data: &Json, now_ms: UnixMs) -> Option<Duration> {
+fn unleased_secret_lifetime(data: &Json, now_ms: UnixMs) -> Option<Duration> {
     if data["secret_id"].is_string() {
         return positive_seconds(&data["secret_id_ttl"]);
     }
     let (certificate, until_ms) = (data["certificate"].as_str()?, data["expiration"].as_u64()?.saturating_mul(1_000));
-    // With `format=der`, the certificate is not PEM.
+    // Fall back to the `expiration` field, because a request with `format=der` returns a certificate that is not in PEM
+    // format.
     new_certificate_lifetime(validity_of(certificate).unwrap_or((now_ms, until_ms)), now_ms)
 }
 
 /// Returns the remaining lifetime of a certificate that has just been issued, or `None` if it is never valid.
 pub fn new_certificate_lifetime((from_ms, until_ms): (UnixMs, UnixMs), now_ms: UnixMs) -> Option<Duration> {
-    // Vault backdates certificates, so measure from now. If `now_ms` cannot be right, the whole validity period is the
-    // best estimate.
+    // Vault backdates certificates, so measure from now. If `now_ms` is outside the validity period, assume that
+    // `now_ms` is wrong and use the whole period as the best estimate.
     let start_ms = if (from_ms..until_ms).contains(&now_ms) { now_ms } else { from_ms };
-    // Vault's time is rounded down to a second.
+    // Subtract a second, because Vault's time is rounded down to whole seconds.
     (start_ms < until_ms).then(|| Duration::from_millis((until_ms - start_ms).saturating_sub(1_000)))
 }
 
-/// Returns the delay after `failures` consecutive failures, or `None` if the retries are exhausted. The delay varies by
-/// a third, so that requests that exceeded a rate limit together are not repeated together.
+/// Returns the delay after `failures` consecutive failures, or `None` if the retries are exhausted. The delay varies
+/// randomly by up to a third, so that requests that hit a rate limit at the same time are retried at different times.
 pub fn retry_delay(retry: &Retry, failures: u64) -> Option<Duration> {
     let delay = retry.delay_after_failures(failures)?.min(LIFETIME_MAX);
     let delay = Duration::from_millis(with_jitter(delay + delay / 3, rand::rng().random()).as_millis() as u64);
@@ -119,7 +120,7 @@ pub fn positive_seconds(json: &Json) -> Option<Duration> {
 }
 
 /// Returns the delay before a secret is refreshed. The delay is the secret's lifetime multiplied by
-/// `lease_renewal_threshold`, less up to 5% of jitter so that hosts do not refresh together.
+/// `lease_renewal_threshold`. It is then randomly shortened by up to 5%, so that hosts do not all refresh at once.
 pub fn refresh_delay(lifetime: Duration, settings: &VaultSettings) -> Duration {
     lifetime.min(LIFETIME_MAX).mul_f64(settings.lease_renewal_threshold * rand::rng().random_range(0.95..=1.0))
 }
@@ -204,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn the_data_of_a_secret_without_a_lease_decides_when_it_is_fetched_again() {
+    fn the_refresh_time_of_a_secret_without_a_lease_depends_on_its_data() {
         for (data, is_write, seconds) in [
             (json!({"secret_id": "a", "secret_id_ttl": 100}), true, 85..=90),
             (json!({"secret_id": "a", "secret_id_ttl": 0}), true, 300..=300),
@@ -221,12 +222,12 @@ mod tests {
     }
 
     #[test]
-    fn a_static_role_whose_ttl_has_ended_is_overdue() {
+    fn a_static_role_is_overdue_for_rotation_when_its_ttl_is_zero() {
         assert!(matches!(lease_of(&json!({"rotation_schedule": "0 * * * *", "ttl": 0}), false), Lease::Overdue));
     }
 
     #[test]
-    fn a_new_certificate_lasts_its_whole_validity_period_if_the_time_is_outside_it() {
+    fn a_new_certificate_gets_its_full_lifetime_if_it_seems_expired_or_not_yet_valid() {
         let seconds = |now_ms| new_certificate_lifetime((100_000, 200_000), now_ms).unwrap().as_secs();
         assert_eq!([0, 130_000, 900_000].map(seconds), [99, 69, 99]);
     }

@@ -1,4 +1,4 @@
-//! Logs in to Vault with a Kubernetes service account, and again before the token expires.
+//! Logs in to Vault with a Kubernetes service account, and logs in again before the Vault token expires.
 
 use std::future::pending;
 use std::time::Duration;

@@ -54,7 +54,7 @@ impl Vault {
                     failures += 1;
                     let (dependency, reason) = (Arc::clone(&dependency), error.to_string().into());
                     let Some(wait) = retry_delay(&self.settings.retry, failures) else {
-                        // The runner may have stopped already.
+                        // Ignore a send error, because the runner may have stopped already.
                         let _ = updates.send(Update::RetriesExhausted(dependency, reason)).await;
                         return;
                     };
@@ -85,7 +85,8 @@ impl Vault {
         }
     }
 
-    /// Fetches a query's value. Clears `reuse` once the certificate in the template's files needs no further look.
+    /// Fetches a query's value. Clears `reuse` once the certificate in the template's files has passed the check
+    /// against Vault's time, or once Vault has issued a new certificate.
     async fn fetch(
         &self,
         query: &VaultQuery,

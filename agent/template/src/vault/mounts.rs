@@ -1,4 +1,4 @@
-//! Finds and remembers the secrets engine of a path, because KV version 2 needs an extra segment in its paths.
+//! Finds and caches the secrets engine that serves a path, because KV version 2 needs an extra segment in its paths.
 
 use std::collections::BTreeMap;
 
@@ -7,12 +7,12 @@ use agent_compat::go::escape_path;
 
 use super::client::{Vault, VaultError};
 
-/// The known mounts: whether each is a KV version 2 engine, by its path as templates write it. Mounts do not nest, so
-/// one lookup serves all paths below a mount.
+/// The cache of known mounts. It maps each mount's path, as written in templates, to whether the mount is a KV version
+/// 2 engine. Mounts do not nest, so one lookup serves all paths below a mount.
 #[derive(Default)]
 pub struct Mounts {
     known: parking_lot::Mutex<BTreeMap<String, bool>>,
-    /// Held during a lookup, so that secrets that start together share its result.
+    /// A lock that is held during a lookup, so that concurrent requests for secrets share the result of one lookup.
     lookup: tokio::sync::Mutex<()>,
 }
 
@@ -30,7 +30,7 @@ impl Mounts {
     }
 }
 
-/// A secrets engine or an auth method. The default stands for a mount that Vault does not reveal.
+/// A secrets engine or an auth method. The default value represents a mount that Vault does not reveal.
 #[derive(Default, PartialEq)]
 pub struct Mount {
     path: String,
@@ -66,7 +66,7 @@ impl Vault {
         let data = &response["data"];
         let is_kv_v2 = data["type"] == "kv" && data["options"]["version"] == "2";
         let reported = data["path"].as_str().unwrap_or_default();
-        match mount_in_path(path, reported) {
+        match prefix_ending_with_mount(path, reported) {
             Some(mount) => {
                 self.mounts.known.lock().insert(mount.to_owned(), is_kv_v2);
                 Ok(Mount { path: mount.to_owned(), is_kv_v2 })
@@ -83,14 +83,15 @@ fn is_within(path: &str, directory: &str) -> bool {
     path.strip_prefix(directory).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
-/// Returns the start of `path` up to the end of the mount that Vault has `reported`.
-fn mount_in_path<'a>(path: &'a str, reported: &str) -> Option<&'a str> {
+/// Returns the prefix of `path` that ends with the mount. `reported` is the mount's path as Vault reports it.
+fn prefix_ending_with_mount<'a>(path: &'a str, reported: &str) -> Option<&'a str> {
     let reported = reported.trim_matches('/');
-    // For a child namespace, Vault reports the mount from the root namespace, while the path starts at the client's.
+    // Also try the mount without its leading segments. In a child namespace, Vault reports the mount relative to the
+    // root namespace, but `path` is relative to the client's namespace.
     let shortened = reported.match_indices('/').map(|(slash, _)| &reported[slash + 1..]);
     let end = match std::iter::once(reported).chain(shortened).find(|mount| is_within(path, mount)) {
         Some(mount) => mount.len(),
-        // The path may also start with a namespace or with `auth/`, which the mount omits.
+        // `path` may also start with a namespace or with `auth/`. The reported mount omits that prefix.
         None => format!("/{path}/").find(&format!("/{reported}/"))? + reported.len(),
     };
     path.get(..end).filter(|mount| !mount.is_empty())
@@ -116,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mount_is_found_whichever_side_names_the_namespace() {
+    fn a_mount_is_found_if_either_the_path_or_the_reported_mount_includes_a_namespace() {
         for (path, reported, expected) in [
             ("secret/app", "secret/", Some("secret")),
             ("secret", "secret/", Some("secret")),
@@ -128,7 +129,7 @@ mod tests {
             ("secrets/app", "secret/", None),
             ("secret/app", "", None),
         ] {
-            assert_eq!(mount_in_path(path, reported), expected, "{path} in {reported}");
+            assert_eq!(prefix_ending_with_mount(path, reported), expected, "{path} in {reported}");
         }
     }
 }

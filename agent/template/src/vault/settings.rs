@@ -30,7 +30,7 @@ pub struct VaultSettings {
     pub(super) renew_token: bool,
     /// The refresh interval of secrets without a lease.
     pub(super) default_lease_duration: Duration,
-    /// The fraction of its lifetime after which a secret that cannot be renewed is replaced.
+    /// A non-renewable secret is replaced after this fraction of its lifetime.
     pub(super) lease_renewal_threshold: f64,
     pub(crate) retry: Retry,
 }
@@ -145,7 +145,7 @@ fn decode_ssl_block(mut block: Block) -> Result<(TlsConfig, bool), String> {
 }
 
 fn string_setting_or_env(block: &mut Block, key: &'static str, fallback: &str) -> Result<Option<String>, String> {
-    // The usual error message would quote the value, which may be secret.
+    // Replace the usual error message, because it would quote the value, which may be secret.
     let value = block.take_string(key).map_err(|_| format!("{} must be a string", block.full_key_name(key)))?;
     Ok(value.filter(|value| !value.is_empty()).or_else(|| non_empty_env_variable(fallback)))
 }

@@ -14,17 +14,19 @@ use crate::files::resolve_in_sandbox;
 /// The maximum number of bytes of a file that are searched for PEM blocks.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// Returns the certificate in a template's files, and its validity period. Returns `None` unless the files have the
-/// matching key and every other part that the template writes, and the certificate has the names in `parameters`.
+/// Returns the certificate in a template's files, and its validity period. Returns `None` if the files lack the
+/// matching key or any other part that the template writes. Also returns `None` if the certificate lacks a name that is
+/// requested in `parameters`.
 pub fn read_certificate(
     files: &CertificateFiles,
     parameters: &BTreeMap<String, String>,
 ) -> Option<(Value, (UnixMs, UnixMs))> {
     let certificates_in = |path: &String| read_pem_blocks(files, path, "CERTIFICATE");
-    // In a file with several keys, any of them may belong to another `pkiCert` call.
+    // Ignore a file with several keys, because any of those keys may belong to another `pkiCert` call.
     let only_key_in = |path: &String| <[String; 1]>::try_from(read_pem_blocks(files, path, "PRIVATE KEY")).ok();
     let keys: Vec<String> = files.key.iter().filter_map(only_key_in).flatten().collect();
-    // Copies in other files do not count, so that deleting the destination requests a new certificate.
+    // Ignore copies of the certificate in other files, so that deleting the destination causes a new certificate to be
+    // requested.
     let mut candidates = certificates_in(files.certificate.first()?);
     let (pem, leaf, key) = candidates.iter().find_map(|pem| {
         let leaf = LeafCertificate::from_pem(pem)?;
@@ -32,9 +34,9 @@ pub fn read_certificate(
         Some((pem.clone(), leaf, key))
     })?;
     let chain_copies: Vec<String> = files.chain.iter().flat_map(certificates_in).collect();
-    let lacks_chain = !files.chain.is_empty() && leaf.chain_among(&chain_copies).is_empty();
+    let lacks_chain = !files.chain.is_empty() && leaf.select_issuer_chain(&chain_copies).is_empty();
     candidates.splice(..0, chain_copies.into_iter().chain(files.issuer.iter().flat_map(certificates_in)));
-    let chain = leaf.chain_among(&candidates);
+    let chain = leaf.select_issuer_chain(&candidates);
     let lacks_issuer = !files.issuer.is_empty() && chain.is_empty();
     if lacks_chain || lacks_issuer || !requested_names(parameters).all(|name| leaf.has_name(name)) {
         return None;
@@ -42,14 +44,15 @@ pub fn read_certificate(
     Some((vault::certificate_value(&pem, key, &chain), validity_of(&pem)?))
 }
 
-/// Returns the names that a request asks for, except international ones, which Vault converts.
+/// Returns the names that a certificate request asks for. Skips non-ASCII names, because Vault converts them.
 fn requested_names(parameters: &BTreeMap<String, String>) -> impl Iterator<Item = &str> {
     let lists = ["alt_names", "ip_sans"].into_iter().filter_map(|key| parameters.get(key));
     let names = lists.flat_map(|list| list.split(',')).chain(parameters.get("common_name").map(String::as_str));
     names.map(str::trim).filter(|name| !name.is_empty() && name.is_ascii())
 }
 
-/// Returns the PEM blocks of a file whose labels end with `kind`, without indentation. An unreadable file has none.
+/// Returns a file's PEM blocks whose labels end with `kind`, and removes their indentation. Returns no blocks if the
+/// file is unreadable.
 fn read_pem_blocks(files: &CertificateFiles, path: &str, kind: &str) -> Vec<String> {
     let normalize = |block: &str| {
         let (label, rest) = block.split_once("-----").filter(|(label, _)| label.ends_with(kind))?;
@@ -62,7 +65,7 @@ fn read_pem_blocks(files: &CertificateFiles, path: &str, kind: &str) -> Vec<Stri
 }
 
 fn read_text(path: &Path) -> Option<String> {
-    // Opening a named pipe would block.
+    // Open only regular files, because opening a named pipe would block.
     let file = path.is_file().then(|| File::open(path))?.ok()?;
     let mut bytes = Vec::new();
     file.take(FILE_BYTES_MAX).read_to_end(&mut bytes).ok()?;

@@ -50,7 +50,8 @@ impl Vault {
         if let Some(unwrapped) = cache.get(&token) {
             return Ok(unwrapped.clone());
         }
-        // The task outlives this future, so that a reload cannot lose a token that Vault has already handed out.
+        // Unwrap in a separate task that outlives this future. Otherwise, a configuration reload could cancel the
+        // request and lose a token that Vault has already returned.
         let unwrapping = spawn(Vault::new(self.settings.clone()).unwrap_token(token, cache));
         unwrapping.await.map_err(|error| VaultError::Other(error.to_string()))?
     }
@@ -62,7 +63,8 @@ impl Vault {
         mut cache: MutexGuard<'static, BTreeMap<String, String>>,
     ) -> Result<String, VaultError> {
         let response = self.send(Call::new("PUT", "/v1/sys/wrapping/unwrap"), &wrapping).await?;
-        // An auth method wraps its whole response, and a sink of Vault Agent wraps only the token.
+        // Check both fields, because an auth method wraps its whole response, but a Vault Agent sink wraps only the
+        // token.
         let token = response["auth"]["client_token"].as_str().or(response["data"]["token"].as_str());
         let token = token.ok_or_else(|| VaultError::Other("the wrapped response contains no token".to_owned()))?;
         *cache = BTreeMap::from([(wrapping, token.to_owned())]);

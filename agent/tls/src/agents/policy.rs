@@ -1,4 +1,5 @@
-//! A check of other agents' certificates that follows the TLS handshake, for rules that change while connections are open.
+//! Checks other agents' certificates after the TLS handshake, to apply rules that can change while connections are
+//! open.
 
 use std::fmt::Debug;
 
@@ -16,7 +17,7 @@ pub trait PeerPolicy: Debug + Send + Sync {
     /// The certificate was revoked, or its CA was withdrawn.
     fn check(&self, chain: &[CertificateDer<'_>], has_other_cas: bool) -> Result<(), CertificateRejection>;
 
-    /// Returns a future that resolves when the result for this chain may have changed since this call.
+    /// Returns a future that resolves once the result of `check` for `chain` may have changed since this call.
     fn changed(&self, chain: &[CertificateDer<'_>]) -> BoxFuture<'static, ()>;
 }
 
@@ -29,7 +30,7 @@ impl AgentTls {
     /// Applies the policy to a verified chain. An empty chain is accepted.
     ///
     /// # Errors
-    /// As [`PeerPolicy::check`].
+    /// Fails for the same reasons as [`PeerPolicy::check`].
     pub fn check_peer(&self, chain: &[CertificateDer<'_>]) -> Result<(), CertificateRejection> {
         let policy = self.policy.get().filter(|_| !chain.is_empty());
         policy.map_or(Ok(()), |policy| policy.check(chain, self.uses_certificate_files()))

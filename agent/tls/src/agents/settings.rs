@@ -63,7 +63,8 @@ impl AgentTlsSettings {
         self.gives_certificates || self.verifies_without_tls_files()
     }
 
-    /// Whether connections are verified, and only the built-in CA can supply the certificate.
+    /// Whether a `verify_*` setting is enabled but no TLS files are configured, so that only the built-in CA can supply
+    /// the certificate.
     pub fn verifies_without_tls_files(&self) -> bool {
         self.has_any_verify_setting() && !self.uses_tls_files()
     }

@@ -98,7 +98,8 @@ impl CertificateSources {
     pub fn build(self) -> Result<ActiveTls, ConfigError> {
         let settings = &self.settings;
         let (own, roots) = (self.own_certificate()?, self.roots()?);
-        // A server without TLS files starts, but rejects every agent until the server has a certificate.
+        // A server without TLS files is allowed to start. It rejects every agent until it has obtained its own
+        // certificate.
         let awaits_ca = settings.is_server && !settings.uses_tls_files();
         if settings.verify_incoming && (roots.is_none() || own.is_none()) && !awaits_ca {
             return Err(MissingSetting::IncomingRpcFiles.into());
@@ -178,7 +179,7 @@ impl CertificateSources {
             return None;
         }
         Defect::check_validity_period(own, &settings.cert_file).or_else(|| {
-            Defect::verify_as_other_agent(own, roots.filter(|_| settings.has_any_verify_setting())?, settings)
+            Defect::find_by_verifying_as_peer(own, roots.filter(|_| settings.has_any_verify_setting())?, settings)
         })
     }
 
@@ -218,7 +219,8 @@ impl CertificateSources {
             Some(own) => builder.with_client_cert_resolver(own.resolver()?),
             None => builder.with_no_client_auth(),
         };
-        // Connections stay open for hours, and session tickets would use memory for each server.
+        // Disable resumption, because connections stay open for hours and session tickets would use memory for each
+        // server.
         config.resumption = Resumption::disabled();
         config.time_provider = Arc::new(self.clock.clone());
         Ok(Arc::new(config))

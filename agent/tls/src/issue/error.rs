@@ -1,9 +1,9 @@
-//! The errors of reading a CA or a key, and of issuing a certificate.
+//! Errors that occur while reading a CA or a key, or while issuing a certificate.
 
 use rustls::pki_types::pem;
 use rustls::server::VerifierBuilderError;
 
-use crate::files::UNSUPPORTED_KEY;
+use crate::files::UNSUPPORTED_KEY_MESSAGE;
 
 /// Why a certificate or a private key that is needed for issuing could not be parsed.
 #[derive(Debug, thiserror::Error)]
@@ -18,7 +18,7 @@ pub enum ParseError {
     #[error("the CA key file contains no private key: {0}")]
     CaKeyPem(pem::Error),
     /// The CA's key has an unsupported type.
-    #[error("could not use the CA's key: {UNSUPPORTED_KEY}")]
+    #[error("could not use the CA's key: {UNSUPPORTED_KEY_MESSAGE}")]
     CaKeyType,
     /// A service mesh certificate is not valid PEM.
     #[error("no PEM-encoded certificate found: {0}")]
@@ -33,7 +33,7 @@ pub enum ParseError {
     #[error("the text contains no PEM private key")]
     SuppliedKeyPem,
     /// The key that a template supplied has an unsupported type.
-    #[error("could not use the key: {UNSUPPORTED_KEY}")]
+    #[error("could not use the key: {UNSUPPORTED_KEY_MESSAGE}")]
     SuppliedKeyType,
 }
 

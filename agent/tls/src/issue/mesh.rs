@@ -44,8 +44,8 @@ pub fn create_mesh_root(
     Ok(CertificateWithKey { certificate: certificate.pem(), key: key.serialize_pem() })
 }
 
-/// Cross-signs the `next` root with the `before` root, so that peers that trust only the old root accept certificates
-/// from the new root.
+/// Cross-signs the new root `next` with the old root `before`. Peers that trust only the old root can then accept
+/// certificates issued by the new root.
 ///
 /// # Errors
 /// A root's certificate or key can't be parsed.
@@ -126,7 +126,7 @@ impl CertificateKeyPair {
     /// Returns the private key as RFC 5915 PEM, which Consul uses and some programs expect.
     pub fn ec_pem(&self) -> String {
         /// The DER-encoded key parameters for the P-256 curve.
-        const CURVE: &[u8] = &[0xa0, 0x0a, 0x06, 0x08, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x03, 0x01, 0x07];
+        const P256_CURVE_PARAMETERS: &[u8] = &[0xa0, 0x0a, 0x06, 0x08, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x03, 0x01, 0x07];
         let wrapped = self.0.serialize_der();
         let inner = || {
             let [_version, _algorithm, key, ..] = der::elements(&wrapped)?[..] else { return None };
@@ -138,7 +138,7 @@ impl CertificateKeyPair {
         let content = [
             der::encode(Tag::Integer, &[1]),
             secret,
-            CURVE.to_vec(),
+            P256_CURVE_PARAMETERS.to_vec(),
             der::wrap_in_explicit_tag(1, &der::encode(Tag::BitString, &point)),
         ];
         crate::pem::encode("EC PRIVATE KEY", &der::encode(Tag::Sequence, &content.concat()))
@@ -150,12 +150,12 @@ mod tests {
     use rcgen::PublicKeyData;
 
     use super::*;
-    use crate::names_of_signer;
+    use crate::verify_and_get_signer_names;
 
     const TEN_DAY_VALIDITY: Validity = Validity { from_ms: 0, until_ms: 10 * 86_400_000 };
 
     #[test]
-    fn a_leaf_certificate_of_a_new_root_verifies_against_the_cross_signed_root() {
+    fn a_cross_signed_root_can_verify_leaf_certificates_from_the_new_root() {
         let [old, new] = [1, 2].map(|serial| {
             create_mesh_root(&format!("mesh {serial}"), "a.consul", serial, None, TEN_DAY_VALIDITY).unwrap()
         });
@@ -168,12 +168,13 @@ mod tests {
         };
         let leaf = signer.issue(&names, TEN_DAY_VALIDITY).unwrap();
         let key = CertificateKeyPair::of_pem(&leaf.key).unwrap();
-        let of = |root: &str| names_of_signer(root, &leaf.certificate, b"hello", &key.sign(b"hello").unwrap());
+        let of =
+            |root: &str| verify_and_get_signer_names(root, &leaf.certificate, b"hello", &key.sign(b"hello").unwrap());
         assert_eq!(of(&new.certificate).unwrap(), names.uris);
         assert!(of(&old.certificate).is_err(), "the chain is missing");
-        // The cross-signed new root is an intermediate of the old root.
+        // The cross-signed new root is an intermediate CA under the old root.
         assert_eq!(
-            names_of_signer(&vouched, &leaf.certificate, b"hello", &key.sign(b"hello").unwrap()).unwrap(),
+            verify_and_get_signer_names(&vouched, &leaf.certificate, b"hello", &key.sign(b"hello").unwrap()).unwrap(),
             names.uris
         );
         assert_eq!(certificate_ids(&vouched).unwrap().key_id, certificate_ids(&new.certificate).unwrap().key_id);

@@ -1,4 +1,4 @@
-//! Keys and certificates for templates, which supply their own keys. No error quotes a key.
+//! Keys and certificates for templates, which supply their own keys. Error messages never contain a key.
 
 use rcgen::{BasicConstraints, IsCa, KeyPair, KeyUsagePurpose};
 use ring::rand::{SecureRandom, SystemRandom};
@@ -9,7 +9,8 @@ use super::der::{self, Tag};
 use super::{CertificateKeyPair, IssueError, Names, ParseError, Validity, leaf_params};
 use crate::keys::parse_key_pair;
 
-/// Generates an Ed25519 key, as PEM in PKCS#8 version 1. ring writes version 2, which OpenSSL cannot read.
+/// Generates an Ed25519 key, as PEM in PKCS#8 version 1. The key is encoded here, because ring writes version 2, which
+/// OpenSSL cannot read.
 ///
 /// # Errors
 /// The system random number generator failed.

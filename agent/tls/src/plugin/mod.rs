@@ -71,14 +71,15 @@ impl From<HandshakeError> for TlsError {
 }
 
 impl TlsError {
-    /// Returns the failure of a [`Session`] that has caused `error`, if any.
+    /// Searches `error` and its sources for a `TlsError` that a [`Session`] has reported.
     pub fn cause_of<'a>(error: &'a (dyn std::error::Error + 'static)) -> Option<&'a TlsError> {
         let mut causes = std::iter::successors(Some(error), |error| (*error).source());
         causes.find_map(|cause| cause.downcast_ref::<io::Error>()?.get_ref()?.downcast_ref())
     }
 }
 
-/// Builds the configuration for definitions without TLS settings, which trusts the system's CAs.
+/// Builds the configuration that is used when a check, notifier or discoverer has no TLS settings. This configuration
+/// trusts the system's CAs.
 ///
 /// # Errors
 /// rustls rejects the protocol versions.
@@ -91,8 +92,8 @@ pub async fn default_config() -> Result<Arc<ClientConfig>, ConfigError> {
     Ok(Arc::new(config))
 }
 
-/// Performs the handshake over `stream` with the server dialed as `host`. `settings` override parts of `default`. The
-/// caller must have authorized the files that they name.
+/// Performs the handshake over `stream`. `host` is the name or address that was dialed. `settings` override parts of
+/// `default`. The caller must already have checked that access to the files named in `settings` is allowed.
 ///
 /// # Errors
 /// A file is unusable, or the handshake failed.
@@ -127,9 +128,10 @@ pub fn parse_ca_pem(pem: &str) -> Result<Vec<CertificateDer<'static>>, TlsError>
     parsed.ok().filter(is_valid).ok_or(TlsError::InvalidCaPem)
 }
 
-/// Blocks on file I/O.
+/// Applies a plugin's TLS settings to `config`. Blocks on file I/O.
 fn apply_settings(mut config: ClientConfig, settings: &PluginTls) -> Result<ClientConfig, TlsError> {
-    // Opening a pipe would block the thread forever. A missing file is reported when it is opened.
+    // Check the files first, because opening a pipe would block the thread forever. A missing file is reported later,
+    // when it is opened.
     let is_unsuitable =
         |path: &&str| fs::metadata(path).is_ok_and(|file| !file.is_file() || file.len() > FILE_BYTES_MAX);
     if let Some(path) = settings.files().find(is_unsuitable) {
@@ -159,11 +161,12 @@ fn read_ca_file(path: &str) -> Result<Vec<CertificateDer<'static>>, PemError> {
     if certificates.is_empty() { Err(PemError::NoCertificate { file: path.to_owned() }) } else { Ok(certificates) }
 }
 
-/// Returns a verifier that accepts these certificates, and those that the CAs among them have issued.
+/// Returns a verifier that accepts the given certificates, and any certificate issued by a CA in that list.
 fn verifier_trusting(certificates: &[CertificateDer<'_>]) -> PluginVerifier {
     let mut roots = TrustedRoots::none();
     for authority in certificates.iter().filter(|certificate| can_act_as_ca(certificate)) {
-        // A device's certificate may be too irregular for a CA. It is still pinned.
+        // Ignore errors, because a device's certificate may be too nonstandard to be used as a CA. Such a certificate
+        // is still pinned below.
         let _ = roots.add(authority);
     }
     let algorithms = ring::default_provider().signature_verification_algorithms;

@@ -12,8 +12,8 @@ use super::TlsError;
 use crate::HandshakeError;
 use crate::first_bytes::FirstBytesRecorder;
 
-/// A TLS connection. Many devices close a connection without `close_notify`, so that counts as the end of the data, as
-/// it does in curl and Go. An alert from the server is an I/O error that contains a [`TlsError`].
+/// A TLS connection. Many devices close a connection without `close_notify`, so such a close is treated as the end of
+/// the data, as in curl and Go. An alert from the server is an I/O error that contains a [`TlsError`].
 pub struct Session(Box<TlsStream<FirstBytesRecorder<Box<dyn Stream>>>>);
 
 impl Session {
@@ -58,7 +58,8 @@ impl AsyncWrite for Session {
     }
 }
 
-/// Sends `close_notify` if that needs no waiting. Otherwise, servers would log an error for every run of a check.
+/// Sends `close_notify` if it can be sent without waiting. Without `close_notify`, servers would log an error for every
+/// run of a check.
 impl Drop for Session {
     fn drop(&mut self) {
         let _ = Pin::new(&mut self.0).poll_shutdown(&mut Context::from_waker(Waker::noop()));

@@ -7,8 +7,14 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use super::*;
 use crate::test_files::Files;
 
-/// Returns what a server with this certificate and key sends before it hangs up without `close_notify`.
-async fn read_from(certificate: &str, key: &str, tls12_only: bool, settings: PluginTls) -> Result<String, String> {
+/// Connects to a server that uses this certificate and key, and returns the text that the server sends. The server then
+/// closes the connection without `close_notify`.
+async fn read_text_from_server(
+    certificate: &str,
+    key: &str,
+    tls12_only: bool,
+    settings: PluginTls,
+) -> Result<String, String> {
     let own = OwnCertificate::of_pem(certificate, key).unwrap();
     let own = CertifiedKey::new(own.chain, ring::sign::any_supported_type(&own.key).unwrap());
     let version = if tls12_only { &rustls::version::TLS12 } else { &rustls::version::TLS13 };
@@ -28,19 +34,23 @@ async fn read_from(certificate: &str, key: &str, tls12_only: bool, settings: Plu
     Ok(text)
 }
 
-fn trusting(trust: Trust) -> PluginTls {
+fn settings_with_trust(trust: Trust) -> PluginTls {
     PluginTls { trust, ..PluginTls::default() }
 }
 
 #[tokio::test]
-async fn a_pinned_certificate_is_accepted_only_from_a_server_that_has_its_key() {
+async fn a_pinned_certificate_is_accepted_only_if_the_server_has_the_private_key() {
     let files = Files::new();
     let (expired, other) = (files.issue_until("other.test", 1_000_000_000_000), files.issue("other.test"));
-    let pinned = trusting(Trust::Pins(vec![Digest::of(&parse_ca_pem(&expired.certificate).unwrap()[0])]));
+    let pinned = settings_with_trust(Trust::Pins(vec![Digest::of(&parse_ca_pem(&expired.certificate).unwrap()[0])]));
     for tls12_only in [true, false] {
-        assert_eq!(read_from(&expired.certificate, &expired.key, tls12_only, pinned.clone()).await.unwrap(), "hello");
-        assert!(read_from(&expired.certificate, &other.key, tls12_only, pinned.clone()).await.is_err());
-        let error = read_from(&other.certificate, &other.key, tls12_only, pinned.clone()).await.unwrap_err();
+        assert_eq!(
+            read_text_from_server(&expired.certificate, &expired.key, tls12_only, pinned.clone()).await.unwrap(),
+            "hello"
+        );
+        assert!(read_text_from_server(&expired.certificate, &other.key, tls12_only, pinned.clone()).await.is_err());
+        let error =
+            read_text_from_server(&other.certificate, &other.key, tls12_only, pinned.clone()).await.unwrap_err();
         assert!(error.contains("is not pinned"), "{error}");
     }
 }
@@ -48,7 +58,7 @@ async fn a_pinned_certificate_is_accepted_only_from_a_server_that_has_its_key() 
 #[tokio::test]
 async fn a_certificate_from_a_private_ca_must_have_the_server_name_and_valid_dates() {
     let files = Files::new();
-    let indented = trusting(Trust::CaPem(files.ca.certificate.replace('\n', "\n    ")));
+    let indented = settings_with_trust(Trust::CaPem(files.ca.certificate.replace('\n', "\n    ")));
     let renamed = PluginTls { server_name: "other.test".to_owned(), ..indented.clone() };
     for (server, settings, expected) in [
         (files.issue("device.test"), &indented, "hello"),
@@ -57,18 +67,19 @@ async fn a_certificate_from_a_private_ca_must_have_the_server_name_and_valid_dat
         (files.issue_until("device.test", 1_000_000_000_000), &indented, "has expired"),
         (Files::new().issue("device.test"), &indented, "unknown authority"),
     ] {
-        let (Ok(text) | Err(text)) = read_from(&server.certificate, &server.key, false, settings.clone()).await;
+        let (Ok(text) | Err(text)) =
+            read_text_from_server(&server.certificate, &server.key, false, settings.clone()).await;
         assert!(text.contains(expected), "{expected}: {text}");
     }
 }
 
 #[tokio::test]
-async fn an_unusable_ca_file_fails_the_connection() {
+async fn connecting_fails_if_the_ca_file_is_unusable() {
     let files = Files::new();
     let server = files.issue("device.test");
     for (name, expected) in [("missing", "no such file"), ("", "not a regular file"), ("leaf.key", "no certificate")] {
-        let settings = trusting(Trust::CaFile(files.path(name)));
-        let error = read_from(&server.certificate, &server.key, false, settings).await.unwrap_err();
+        let settings = settings_with_trust(Trust::CaFile(files.path(name)));
+        let error = read_text_from_server(&server.certificate, &server.key, false, settings).await.unwrap_err();
         assert!(error.contains(expected), "{error}");
     }
 }

@@ -1,4 +1,5 @@
-//! Accepts pinned certificates, and explains how to pin a certificate that it rejects.
+//! A verifier that accepts pinned certificates. When it rejects a certificate, the error explains how to pin that
+//! certificate.
 
 use std::sync::Arc;
 
@@ -17,7 +18,7 @@ use crate::{HandshakeError, version1};
 #[derive(Debug)]
 pub(super) struct PluginVerifier {
     pins: Vec<Digest>,
-    /// The verifier of certificates that are not pinned. Without one, they are rejected.
+    /// The verifier for certificates that are not pinned. If `None`, all such certificates are rejected.
     issuers: Option<Arc<dyn ServerCertVerifier>>,
     algorithms: WebPkiSupportedAlgorithms,
 }

@@ -104,7 +104,7 @@ async fn an_idle_client_is_disconnected_after_the_handshake_timeout() {
 }
 
 #[tokio::test]
-async fn a_failed_reload_names_the_file_and_keeps_the_old_configuration() {
+async fn a_failed_reload_reports_the_file_name_and_keeps_the_old_configuration() {
     let (files, tls) = (Files::new(), Arc::default());
     let settings = port_settings_for(&files);
     PortTls::load(&tls, &settings).await.expect("good files");

@@ -1,4 +1,5 @@
-//! Signs a statement with a server's WAN key, for a reader that has no connection to that server.
+//! Signs a statement with a server's WAN key, so that a recipient can verify the statement without a connection to that
+//! server.
 
 use rustls::crypto::ring;
 use rustls::pki_types::CertificateDer;
@@ -22,7 +23,7 @@ impl WanTls {
         &self.own.chain
     }
 
-    /// Signs a statement, which must start with a text that names its purpose.
+    /// Signs a statement. The statement must start with a prefix that names its purpose.
     ///
     /// # Errors
     /// The key cannot sign.
@@ -32,8 +33,8 @@ impl WanTls {
     }
 }
 
-/// Verifies that `chain` leads to `ca`, and that its leaf has signed `statement`. Returns the leaf's names. Dates are
-/// ignored, because the reader's clock may not be set.
+/// Verifies that `chain` leads to `ca`, and that the chain's leaf has signed `statement`. Returns the leaf's names.
+/// Dates are ignored, because the recipient's clock may not be set.
 ///
 /// # Errors
 /// The chain or the signature is invalid.
@@ -52,8 +53,8 @@ pub fn verify_statement(
     }
 }
 
-/// Returns the root certificate in a verified chain that has issued the leaf. After a CA rotation, that is the newest
-/// CA.
+/// Searches a verified chain for the root certificate that issued the leaf. After a CA rotation, that root is the
+/// newest CA.
 pub fn issuing_root<'a>(chain: &'a [CertificateDer<'a>]) -> Option<&'a CertificateDer<'a>> {
     let (leaf, others) = chain.split_at_checked(1)?;
     let is_root = |ca: &[u8]| Certificate::read(ca).is_some_and(|read| read.is_ca && read.subject == read.issuer);
@@ -68,7 +69,7 @@ mod tests {
     use crate::issue::{Names, SigningCa, Validity, create_ca};
 
     #[test]
-    fn a_statement_is_verified_through_a_cross_signed_ca_which_is_then_the_issuing_root() {
+    fn a_statement_can_be_verified_through_a_cross_signed_ca_and_the_new_ca_is_the_issuing_root() {
         let validity = Validity { from_ms: 1_000_000, until_ms: 2_000_000 };
         let cas = ["old", "new", "other"].map(|name| create_ca(name, &[], validity).unwrap());
         let [old, new, other] =

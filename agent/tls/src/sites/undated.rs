@@ -11,10 +11,11 @@ use super::{VerifyError, verified_leaf_names};
 use crate::certificate::Certificate;
 use crate::{TrustedRoots, version1};
 
-/// The maximum number of certificates that are read from a chain. It bounds the signature checks that an
-/// unauthenticated chain can cause. A server sends its leaf certificate, its CA, and then one cross-signed
-/// certificate for each former CA. A restore may add former CAs beyond the limit for rotations.
-const CHAIN_MAX: usize = agent_core::ca::rotation::FORMER_CAS_MAX + 4;
+/// The maximum number of certificates that are read from a chain. This limit bounds the number of signature checks that
+/// an unauthenticated chain can cause. A server sends its leaf certificate, its CA, and then one cross-signed
+/// certificate for each former CA. The limit includes a margin, because a restore may raise the number of former CAs
+/// above `FORMER_CAS_MAX`.
+const CHAIN_CERTIFICATES_MAX: usize = agent_core::ca::rotation::FORMER_CAS_MAX + 4;
 
 /// Verifies a chain against one CA like [`super::verify_with_ca`], but ignores the current time. Returns the leaf's
 /// names and its validity period in Unix milliseconds.
@@ -25,7 +26,7 @@ pub fn verify_ignoring_dates(
     ca: &CertificateDer<'_>,
     chain: &[CertificateDer<'_>],
 ) -> Result<(Vec<String>, Range<u64>), VerifyError> {
-    let chain = &chain[..chain.len().min(CHAIN_MAX)];
+    let chain = &chain[..chain.len().min(CHAIN_CERTIFICATES_MAX)];
     let (leaf, intermediates) = chain.split_first().ok_or(VerifyError::NoCertificate)?;
     let leaf = Certificate::read(leaf).ok_or(VerifyError::Malformed)?;
     let validity = leaf.from_ms..leaf.until_ms;
@@ -33,8 +34,8 @@ pub fn verify_ignoring_dates(
     let mut roots = TrustedRoots::none();
     roots.add(ca).map_err(VerifyError::InvalidCa)?;
     let names = verified_leaf_names(&roots, chain, at(validity.start)).or_else(|error| {
-        // webpki needs a time at which every certificate in the path is valid. If such a time exists, all of them are
-        // valid at the latest of their start dates, so try each start date.
+        // webpki needs a time at which every certificate in the path is valid. If any such time exists, the latest
+        // start date in the path is one, so try the start date of each certificate.
         let starts = chain.iter().filter_map(|der| Some(Certificate::read(der)?.from_ms));
         let starts: BTreeSet<_> = starts.filter(|start| validity.contains(start)).collect();
         // A leaf issued in 1970 may expire before a cross-signed CA becomes valid. Trust that CA as a root, because
@@ -50,7 +51,7 @@ pub fn verify_ignoring_dates(
 fn trust_cross_signed(roots: &mut TrustedRoots, intermediates: &[CertificateDer<'_>]) {
     let mut pending: Vec<_> = intermediates.iter().filter(|der| is_unconstrained_ca(der)).collect();
     while let Some(index) = pending.iter().position(|der| version1::verify_issuer(der, roots.authorities()).is_ok()) {
-        // An unusable certificate stays untrusted.
+        // Ignore errors: an unusable certificate stays untrusted.
         let _ = roots.add(pending.swap_remove(index));
     }
 }

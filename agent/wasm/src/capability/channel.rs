@@ -1,4 +1,4 @@
-//! The byte stream of serial ports, Unix sockets and TLS connections, and connecting to Unix sockets.
+//! Byte streams over serial ports, Unix sockets and TLS connections. This module also connects to Unix sockets.
 
 use agent_tls::plugin::Session;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

@@ -1,4 +1,4 @@
-//! The host side of the `delivery` interface, with which a notifier says when a failed delivery can be retried.
+//! The host side of the `delivery` interface. A notifier uses it to report when a failed delivery can be retried.
 
 use std::time::Duration;
 

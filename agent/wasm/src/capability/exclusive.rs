@@ -1,8 +1,8 @@
-//! Turns on devices that serve one user at a time. The queues are process-wide, and keep the order of arrival.
+//! Exclusive access to devices that serve one user at a time. Jobs wait for their turn in process-wide FIFO queues.
 //!
-//! A check of a dead device occupies its bus until its timeout. A job whose last turn stalled in this way must first
-//! pass a second queue, which admits one such job at a time. Other jobs therefore wait for at most one of them, however
-//! many devices are dead.
+//! A check of a dead device occupies the bus until the check times out. Such a turn counts as stalled. If a job's last
+//! turn stalled, the job must first pass through a second queue, which admits one job at a time. Other jobs therefore
+//! wait for at most one stalled job, no matter how many devices are dead.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -12,7 +12,8 @@ use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::Instant;
 
-/// The time without input after which a turn counts as stalled. It is just below the usual timeout of one second.
+/// A turn counts as stalled once the device has sent nothing for this long. The value is just below the usual timeout
+/// of one second.
 const STALL_THRESHOLD: Duration = Duration::from_millis(900);
 
 /// The maximum size of [`STALLED_JOBS`].
@@ -22,14 +23,14 @@ const STALLED_JOBS_MAX: usize = 4096;
 static STALLED_JOBS: Mutex<BTreeSet<Arc<str>>> = Mutex::new(BTreeSet::new());
 
 /// The queues of one kind of device, by the key that identifies a device.
-pub(super) struct Turns<K> {
+pub(super) struct DeviceQueues<K> {
     all: Locks<K>,
     stalled: Locks<K>,
 }
 
-impl<K: Copy + Ord> Turns<K> {
-    pub(super) const fn new() -> Turns<K> {
-        Turns { all: Locks::new(), stalled: Locks::new() }
+impl<K: Copy + Ord> DeviceQueues<K> {
+    pub(super) const fn new() -> DeviceQueues<K> {
+        DeviceQueues { all: Locks::new(), stalled: Locks::new() }
     }
 
     /// Waits for a turn on a device. `job` identifies the runs of one check, notifier or discoverer.
@@ -41,7 +42,7 @@ impl<K: Copy + Ord> Turns<K> {
     }
 }
 
-/// The exclusive use of a device, until the turn is dropped.
+/// A guard that grants exclusive use of a device until the guard is dropped.
 pub(super) struct Turn {
     job: Arc<str>,
     last_input: Instant,
@@ -62,7 +63,7 @@ impl Drop for Turn {
     fn drop(&mut self) {
         let mut jobs = STALLED_JOBS.lock();
         if self.has_stalled || self.last_input.elapsed() >= STALL_THRESHOLD {
-            // Start over if the set is full, because it also holds the jobs of removed checks.
+            // Clear the set when it is full, because it accumulates the jobs of checks that have been removed.
             if jobs.len() == STALLED_JOBS_MAX {
                 jobs.clear();
             }
@@ -73,7 +74,7 @@ impl Drop for Turn {
     }
 }
 
-/// Locks by key, granted in the order of arrival.
+/// One lock per key. Each lock is granted in the order of arrival.
 pub(super) struct Locks<K>(Mutex<BTreeMap<K, Weak<tokio::sync::Mutex<()>>>>);
 
 impl<K: Ord> Locks<K> {
@@ -103,7 +104,7 @@ mod tests {
     const TIMEOUT: Duration = Duration::from_secs(3);
 
     /// Takes a turn in which the device is silent for `silence`, and returns how long the job waited.
-    async fn take_turn(turns: &Turns<u8>, job: &str, silence: Duration) -> Duration {
+    async fn take_turn(turns: &DeviceQueues<u8>, job: &str, silence: Duration) -> Duration {
         let arrived = Instant::now();
         let _turn = turns.wait(0, job.into()).await;
         let waited = arrived.elapsed();
@@ -112,14 +113,14 @@ mod tests {
     }
 
     /// Returns how long `job` waits if it arrives after three jobs whose devices are dead.
-    async fn wait_behind_dead_devices(turns: &Turns<u8>, job: &str) -> Duration {
+    async fn wait_behind_dead_devices(turns: &DeviceQueues<u8>, job: &str) -> Duration {
         let dead = |job| take_turn(turns, job, TIMEOUT);
         tokio::join!(biased; dead("a"), dead("b"), dead("c"), take_turn(turns, job, Duration::ZERO)).3
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_job_waits_for_only_one_of_the_jobs_that_stalled_last_time() {
-        let turns = Turns::new();
+    async fn a_job_waits_for_at_most_one_previously_stalled_job() {
+        let turns = DeviceQueues::new();
         assert_eq!(wait_behind_dead_devices(&turns, "healthy").await, 3 * TIMEOUT);
         assert_eq!(wait_behind_dead_devices(&turns, "healthy").await, TIMEOUT);
 
@@ -129,8 +130,8 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_long_turn_with_regular_input_does_not_count_as_stalled() {
-        let mut turn = Turns::new().wait(0, "many values".into()).await;
+    async fn a_job_is_not_marked_as_stalled_while_it_receives_regular_input() {
+        let mut turn = DeviceQueues::new().wait(0, "many values".into()).await;
         for _ in 0..20 {
             tokio::time::advance(STALL_THRESHOLD / 2).await;
             turn.record_input();

@@ -1,5 +1,5 @@
-//! TCP connections to devices that serve one connection at a time. The runs of all plugins wait in one queue for each
-//! IP address and port, so two names of one device share a queue.
+//! TCP connections to devices that serve one connection at a time. There is one queue per IP address and port for all
+//! plugin runs, so two host names of the same device share a queue.
 
 use std::io;
 use std::net::SocketAddr;
@@ -12,7 +12,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use wasmtime::component::Resource;
 
 use super::channel::{Channel, Stream};
-use super::exclusive::{Turn, Turns};
+use super::exclusive::{DeviceQueues, Turn};
 use super::{Reply, os_failure};
 use crate::bindings::device::Failure;
 use crate::bindings::gateway;
@@ -24,7 +24,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_millis(200);
 /// The pause between connections. A small TCP stack needs a moment before it listens again.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(20);
 
-static GATEWAY_TURNS: Turns<SocketAddr> = Turns::new();
+static GATEWAY_QUEUES: DeviceQueues<SocketAddr> = DeviceQueues::new();
 
 impl gateway::Host for RunState {
     async fn connect(&mut self, address: String, wait_ms: u32, timeout_ms: u32) -> Reply<Resource<Channel>> {
@@ -55,7 +55,7 @@ impl Connection {
     /// Waits for a turn, and connects. The waiting time is subtracted from `wait_left`.
     async fn open(to: SocketAddr, job: Arc<str>, wait_left: &mut Duration, limit: Duration) -> io::Result<Connection> {
         let deadline = Instant::now() + *wait_left;
-        let turn = timeout_at(deadline, GATEWAY_TURNS.wait(to, job)).await;
+        let turn = timeout_at(deadline, GATEWAY_QUEUES.wait(to, job)).await;
         *wait_left = deadline.saturating_duration_since(Instant::now());
         let turn = turn.map_err(|_| io::Error::other("other checks kept the device busy for too long"))?;
         let stream = timeout(limit, TcpStream::connect(to)).await;
@@ -94,7 +94,7 @@ async fn close(mut stream: TcpStream, turn: Turn) {
         while stream.read(&mut [0; 256]).await? > 0 {}
         io::Result::Ok(())
     };
-    // The connection also ends if this fails or takes too long.
+    // Ignore a failure or timeout, because dropping the stream closes the connection anyway.
     let _ = timeout(CLOSE_TIMEOUT, closed_by_device).await;
     drop(stream);
     tokio::time::sleep(RECONNECT_PAUSE).await;

@@ -1,4 +1,5 @@
-//! HTTP requests in one call. They take the same path as those of `wasi:http`, so the same grants and limits apply.
+//! Sends an HTTP request in a single host call. These requests use the same code path as `wasi:http` requests, so the
+//! same grants and limits apply.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -29,7 +30,7 @@ impl Host for RunState {
         let response = match build_request(&method, &url, headers, body) {
             Ok(request) => {
                 let exchanged = tokio::time::timeout(Duration::from_millis(timeout_ms.into()), exchange(self, request));
-                exchanged.await.unwrap_or(Err(Error::HttpResponseTimeout)).map_err(explain)
+                exchanged.await.unwrap_or(Err(Error::HttpResponseTimeout)).map_err(describe_http_error)
             }
             Err(reason) => Err(reason),
         };
@@ -44,7 +45,7 @@ fn build_request(
     body: Vec<u8>,
 ) -> Result<Request<WasiBody>, String> {
     let uri = url.parse::<Uri>().ok().filter(|uri| matches!(uri.scheme_str(), Some("http" | "https")));
-    // Formatting adds the slash that a URL such as `http://ups?a` lacks.
+    // Format and reparse the URL, to add the `/` path that a URL such as `http://ups?a` lacks.
     let uri = uri.and_then(|uri| uri.to_string().parse::<Uri>().ok());
     let host = uri.as_ref().and_then(|uri| HeaderValue::from_str(uri.authority()?.as_str()).ok());
     let (uri, host) = uri.zip(host).ok_or("the URL is malformed, or does not start with http:// or https://")?;
@@ -70,7 +71,7 @@ fn build_request(
 async fn exchange(run: &mut RunState, request: Request<WasiBody>) -> Result<Response, Error> {
     let sent = run.http().hooks.send_request(request, None, Box::new(async { Ok(()) }));
     let (response, connection) = Pin::from(sent).await?;
-    // The task ends when its handle is dropped.
+    // Keep the handle, because dropping it would end the task that drives the connection.
     let _connection = wasmtime_wasi::runtime::spawn(Pin::from(connection));
     let (head, body) = response.into_parts();
     let text = |(name, value): (&HeaderName, &HeaderValue)| {
@@ -80,7 +81,7 @@ async fn exchange(run: &mut RunState, request: Request<WasiBody>) -> Result<Resp
     Ok(Response { status: head.status.as_u16(), headers, body: body.collect().await?.to_bytes().into() })
 }
 
-fn explain(error: Error) -> String {
+fn describe_http_error(error: Error) -> String {
     match error {
         Error::HttpRequestDenied => "access to the URL is not granted: add the URL to the plugin's allow.urls".into(),
         Error::ConnectionLimitReached => "the plugin sent too many requests: raise limits.sockets".into(),
@@ -107,13 +108,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_request_states_its_host_and_length() {
+    fn a_request_has_host_and_content_length_headers() {
         let request = build_request("POST", "http://ups:8080/a?b", Vec::new(), Vec::new()).unwrap();
         assert_eq!([&request.headers()[HOST], &request.headers()[CONTENT_LENGTH]], ["ups:8080", "0"]);
     }
 
     #[test]
-    fn a_plugin_cannot_set_the_headers_that_frame_or_route_a_request() {
+    fn a_plugin_cannot_set_reserved_or_malformed_headers() {
         for (name, value) in [("Host", "a"), ("Content-Length", "1"), ("Transfer-Encoding", "a"), ("a", "b\r\nc: d")] {
             let error = build_request("GET", "http://ups/", vec![(name.into(), value.into())], Vec::new()).unwrap_err();
             assert!(error.contains("is malformed or reserved"), "{error}");
@@ -121,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn a_query_without_a_path_is_sent_to_the_root() {
+    fn a_url_with_a_query_but_no_path_gets_the_root_path() {
         let request = build_request("GET", "http://ups?a", Vec::new(), Vec::new()).unwrap();
         assert_eq!(request.uri().path_and_query().unwrap().as_str(), "/?a");
     }

@@ -55,7 +55,7 @@ async fn open(run: &mut RunState, host: &str) -> Result<Target, Failure> {
     let mut granted = addresses.iter().filter(|ip| grants.icmp.iter().any(|grant| grant.allows(host, **ip)));
     let Some(first) = granted.next() else { return Err(run.deny(denied(&addresses[0].to_string()))) };
     run.consume_socket_quota()?;
-    // Try each granted address, because a host without an IPv6 route cannot connect to the name's IPv6 addresses.
+    // Try each granted address, because the name may resolve to IPv6 addresses for which this machine has no route.
     granted.fold(Target::connect(*first), |opened, ip| opened.or_else(|_| Target::connect(*ip)))
 }
 
@@ -152,7 +152,7 @@ impl Target {
     }
 }
 
-/// The Internet checksum (RFC 1071) of a short, even number of bytes.
+/// Returns the Internet checksum (RFC 1071) of `bytes`, which must be short and have an even length.
 fn checksum(bytes: &[u8]) -> u16 {
     let sum: u32 = bytes.chunks_exact(2).map(|pair| u32::from(u16::from_be_bytes([pair[0], pair[1]]))).sum();
     let folded = (sum & 0xffff) + (sum >> 16);

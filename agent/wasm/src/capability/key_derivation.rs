@@ -1,8 +1,9 @@
-//! The deliberately slow hashing that turns passwords into keys. As portable code, it takes 50 times longer than in the
-//! sandbox's native code, and on a small CPU even native code exceeds the default CPU limit.
+//! Host functions for the deliberately slow hashing that derives keys from passwords. Inside the sandbox, this hashing
+//! takes 50 times longer in portable bytecode than in native code, and on a slow CPU even native code exceeds the
+//! default CPU limit.
 //!
-//! The time counts toward the run's `limits.cpu`. Each function yields regularly, so that the limit is enforced and
-//! other tasks keep running.
+//! The hashing time counts toward the run's `limits.cpu`. Each function yields regularly, so that the limit is enforced
+//! and other tasks keep running.
 
 use md5::Md5;
 use md5::digest::Digest;
@@ -19,10 +20,10 @@ use crate::state::RunState;
 const INPUT_BYTES_MAX: usize = 64 << 10;
 
 /// The number of bytes that are hashed between yields.
-const SLICE_BYTES: usize = 64 << 10;
+const BYTES_BETWEEN_YIELDS: usize = 64 << 10;
 
 /// The number of PBKDF2 iterations between yields.
-const SLICE_ITERATIONS: u32 = 512;
+const ITERATIONS_BETWEEN_YIELDS: u32 = 512;
 
 impl key_derivation::Host for RunState {
     async fn hash_repeated(&mut self, algorithm: Algorithm, password: Vec<u8>, length: u32) -> Reply<Vec<u8>> {
@@ -42,7 +43,7 @@ impl key_derivation::Host for RunState {
 }
 
 async fn hash_repeated(algorithm: Algorithm, password: &[u8], length: usize) -> Vec<u8> {
-    let slice = password.repeat(SLICE_BYTES.div_ceil(password.len()));
+    let slice = password.repeat(BYTES_BETWEEN_YIELDS.div_ceil(password.len()));
     let mut hasher = Hasher::new(algorithm);
     for start in (0..length).step_by(slice.len()) {
         hasher.update(&slice[..slice.len().min(length - start)]);
@@ -59,7 +60,7 @@ async fn pbkdf2_sha256(password: &[u8], salt: &[u8], iterations: u32) -> Vec<u8>
     for iteration in 1..iterations {
         last = hmac::sign(&key, last.as_ref());
         sum.iter_mut().zip(last.as_ref()).for_each(|(sum, last)| *sum ^= last);
-        if iteration.is_multiple_of(SLICE_ITERATIONS) {
+        if iteration.is_multiple_of(ITERATIONS_BETWEEN_YIELDS) {
             yield_now().await;
         }
     }
@@ -67,7 +68,7 @@ async fn pbkdf2_sha256(password: &[u8], salt: &[u8], iterations: u32) -> Vec<u8>
     sum
 }
 
-/// A hash function from ring, which is the fastest, or one that ring lacks.
+/// A hash function. The ring crate is the fastest, so other crates are used only for the algorithms that ring lacks.
 enum Hasher {
     Ring(Box<digest::Context>),
     Md5(Md5),
@@ -115,7 +116,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_repeated_password_has_the_hashes_of_the_rfc_3414_examples() {
+    async fn repeated_hashing_matches_the_rfc_3414_examples() {
         let hash = async |algorithm| to_hex(&hash_repeated(algorithm, b"maplesyrup", 1 << 20).await);
         assert_eq!(hash(Algorithm::Md5).await, "9faf3283884e92834ebc9847d8edd963");
         assert_eq!(hash(Algorithm::Sha1).await, "9fb5cc0381497b3793528939ff788d5d79145211");

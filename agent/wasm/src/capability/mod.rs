@@ -40,11 +40,11 @@ type Reply<T> = wasmtime::Result<Result<T, Failure>>;
 /// The per-run data of the capabilities.
 #[derive(Default)]
 pub(crate) struct Capabilities {
-    /// The name that the runs of one check, notifier or discoverer share.
+    /// Identifies the check, notifier or discoverer. The value is the same in all of its runs.
     job: Arc<str>,
     /// The state that the next run receives if this run returns normally.
     pub(crate) state: Vec<u8>,
-    /// When to retry if this run of a notifier returns an error.
+    /// When to retry the delivery if this is a notifier run and it returns an error.
     pub(crate) retry: Retry,
     echoes_sent: u32,
     datagrams_sent: u32,
@@ -81,8 +81,8 @@ impl RunState {
         failure
     }
 
-    /// Returns the entry of `allow.KEY` that equals `path`. The host opens the path as the operator spelled it, never
-    /// as the plugin spelled it.
+    /// Returns the entry of `granted` that equals `path`. `key` names the `allow` setting for the denial message. The
+    /// host opens the path as the operator spelled it, never as the plugin spelled it.
     fn granted_path(&self, granted: &[PathBuf], key: &str, path: &str) -> Result<PathBuf, Failure> {
         match granted.iter().find(|granted| *granted == Path::new(path)) {
             Some(granted) => Ok(granted.clone()),
@@ -118,8 +118,8 @@ impl RunState {
         }
     }
 
-    /// Resolves `HOST:PORT`, and returns those of its addresses that `allow.network` grants. There is at least one.
-    /// `action`, such as `send to`, describes the operation in a denial.
+    /// Resolves `HOST:PORT`, and returns the addresses that `allow.network` grants. Fails if it grants none. `action`,
+    /// such as `send to`, describes the operation in the denial message.
     async fn resolve_granted(&mut self, address: &str, action: &str) -> Result<Vec<SocketAddr>, Failure> {
         let (host, port) = parse_address(address)?;
         let denied = |what: &str| format!("was not allowed to {action} {address}: add {what:?} to allow.network");
@@ -164,7 +164,7 @@ fn os_failure<E: Into<std::io::Error>>(operation: impl Display) -> impl FnOnce(E
     move |error| Failure::Failed(format!("{operation}: {}", describe_io_error(&error.into())))
 }
 
-/// Formats an error. An operating system error loses its number, which means nothing to an operator.
+/// Formats an error. For an operating system error, omits the error number, which means nothing to an operator.
 pub(crate) fn describe_io_error(error: &std::io::Error) -> String {
     if error.raw_os_error().is_some() { io_error(error) } else { error.to_string() }
 }

@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_least_recently_saved_states_are_evicted_when_the_size_limit_is_reached() {
+    fn saving_beyond_the_size_limit_evicts_the_least_recently_saved_state() {
         let states = SavedStates::default();
         let key = |number: usize| StateKey::new(World::HealthCheck, &number.to_string(), "{}");
         for number in 1..2000 {

@@ -19,7 +19,7 @@ use tokio::io::unix::AsyncFd;
 use wasmtime::component::Resource;
 
 use super::channel::{Channel, Stream};
-use super::exclusive::{Turn, Turns};
+use super::exclusive::{DeviceQueues, Turn};
 use super::{Reply, os_failure, with_timeout_ms};
 use crate::bindings::device::Failure;
 use crate::bindings::serial::{self, Parity, Settings};
@@ -28,7 +28,7 @@ use crate::state::RunState;
 /// How often to check whether another process has released the port.
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
-static BUS_TURNS: Turns<u64> = Turns::new();
+static BUS_QUEUES: DeviceQueues<u64> = DeviceQueues::new();
 
 impl serial::Host for RunState {
     async fn open(&mut self, path: String, settings: Settings, timeout_ms: u32) -> Reply<Resource<Channel>> {
@@ -66,10 +66,10 @@ impl Port {
         if !metadata.file_type().is_char_device() {
             return Err(not_a_serial_port_error());
         }
-        let mut turn = BUS_TURNS.wait(metadata.rdev(), job).await;
+        let mut turn = BUS_QUEUES.wait(metadata.rdev(), job).await;
         loop {
-            // USB drivers block while they open a port. The turn moves to the blocking thread, so that a stuck driver
-            // holds at most one thread.
+            // Open the port on a blocking thread, because USB drivers block during the call. That thread takes
+            // ownership of `turn`, so that a stuck driver occupies at most one thread.
             let path = path.clone();
             let opened = spawn_blocking(move || (open_locked(&path, settings), turn));
             match opened.await.map_err(io::Error::other)? {
@@ -105,8 +105,8 @@ impl Drop for Port {
     fn drop(&mut self) {
         let Some((fd, turn)) = self.0.take() else { return };
         let fd = fd.into_inner();
-        // Closing a port waits for the driver, so it happens off the async runtime. The bus stays locked until the port
-        // is closed.
+        // Close the port outside the async runtime, because closing waits for the driver. The bus stays locked until
+        // the port is closed.
         let close = move || {
             let _ = termios::tcflush(&fd, QueueSelector::OFlush);
             drop(fd);

@@ -72,7 +72,8 @@ fn parse_meminfo(meminfo: &str) -> Option<MemoryUsage> {
 
 fn parse_loadavg(loadavg: &str) -> Option<LoadAverage> {
     let mut averages = loadavg.split_whitespace().map(|average| average.parse().ok());
-    // The load covers the whole host, so the agent's own CPU affinity and quota do not matter.
+    // Count all CPUs of the host, regardless of the agent's own CPU affinity and quota, because the load average covers
+    // the whole host.
     let stat = std::fs::read_to_string("/proc/stat").ok()?;
     let cpus = stat.lines().filter(|line| line.starts_with("cpu") && !line.starts_with("cpu ")).count();
     let cpus = u32::try_from(cpus).ok()?.max(1);

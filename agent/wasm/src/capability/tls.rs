@@ -1,4 +1,5 @@
-//! TLS over TCP. Connecting and the handshake are separate steps, so that a plugin can negotiate TLS in between.
+//! TLS over TCP. Connecting and the TLS handshake are separate steps, so that a plugin can negotiate the upgrade to TLS
+//! in plaintext before the handshake.
 
 use agent_runtime::dial::join_host_port;
 use tokio::net::TcpStream;
@@ -10,8 +11,8 @@ use crate::bindings::device::Failure;
 use crate::bindings::tls;
 use crate::state::RunState;
 
-/// A TCP connection before its handshake. It keeps the host that was granted, so that the plugin cannot choose the name
-/// that the certificate is verified against.
+/// A TCP connection before its TLS handshake. It stores the granted host, so that the plugin cannot choose the name
+/// against which the certificate is verified.
 pub(super) struct PlainConnection {
     pub(super) stream: TcpStream,
     host: String,
@@ -41,7 +42,7 @@ async fn connect(run: &mut RunState, address: &str, timeout_ms: u32) -> Result<P
     let (host, port) = parse_address(address)?;
     let granted = run.resolve_granted_for_tcp(address).await?;
     run.consume_socket_quota()?;
-    // The addresses share the timeout, so that a silent address does not hide a working one.
+    // Split the timeout among the addresses, so that an unresponsive address leaves time to try the others.
     let share_ms = timeout_ms / granted.len() as u32;
     let mut last = Failure::TimedOut;
     for to in granted {

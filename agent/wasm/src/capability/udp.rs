@@ -76,7 +76,8 @@ fn open_multicast_socket(group: SocketAddr, interface: &str, join: bool) -> io::
             sockopt::set_ip_multicast_if_with_ifindex(&fd, &Ipv4Addr::UNSPECIFIED, &Ipv4Addr::UNSPECIFIED, index)?;
             if join {
                 sockopt::set_ip_add_membership_with_ifindex(&fd, &ip, &Ipv4Addr::UNSPECIFIED, index)?;
-                // By default, Linux also delivers the datagrams of every interface on which another socket has joined.
+                // Turn off `IP_MULTICAST_ALL`. By default, Linux also delivers datagrams from every interface on which
+                // another socket has joined the group.
                 SockRef::from(&fd).set_multicast_all_v4(false)?;
             }
             (group, IpAddr::from(Ipv4Addr::UNSPECIFIED))

@@ -31,7 +31,7 @@ impl Hosts {
         let (address, prefix) = text.split_once('/').map_or((text, None), |(address, prefix)| (address, Some(prefix)));
         let Ok(address) = address.parse::<IpAddr>() else {
             let name = text.strip_suffix('.').unwrap_or(text).to_ascii_lowercase();
-            // Resolvers read a name that ends in a number, such as 10.1 or 0x7f.1, as an IP address.
+            // Resolvers interpret a name that ends in a number, such as 10.1 or 0x7f.1, as an IP address.
             let last = name.rsplit('.').next().unwrap_or_default();
             let is_numeric = last.starts_with("0x") || last.bytes().all(|b| b.is_ascii_digit());
             return match is_host(&name) && !is_numeric && !name.contains(':') {
@@ -115,7 +115,7 @@ impl NetworkGrant {
         self.hosts.covers(&other.hosts) && self.ports.0 <= other.ports.0 && other.ports.1 <= self.ports.1
     }
 
-    /// Returns whether this grant allows `to` as an address of the canonical `name`.
+    /// Returns whether this grant allows the address `to`, which was resolved from the canonical host name `name`.
     pub(crate) fn allows_resolved(&self, name: &str, to: SocketAddr) -> bool {
         self.hosts.allows(name, to.ip()) && (self.ports.0..=self.ports.1).contains(&to.port())
     }
@@ -206,13 +206,13 @@ pub(crate) fn is_special_address(ip: IpAddr) -> bool {
         }
         IpAddr::V6(ip) => {
             // NAT64 forwards 64:ff9b::/96 (RFC 6052) to the IPv4 address in the last 32 bits.
-            let [a, b, 0, 0, 0, 0, high, low] = ip.segments() else { return v6_is_special(ip) };
+            let [a, b, 0, 0, 0, 0, high, low] = ip.segments() else { return is_special_ipv6_address(ip) };
             let inner = Ipv4Addr::from((u32::from(high) << 16) | u32::from(low));
-            v6_is_special(ip) || (a == 0x64 && b == 0xff9b && is_special_address(IpAddr::V4(inner)))
+            is_special_ipv6_address(ip) || (a == 0x64 && b == 0xff9b && is_special_address(IpAddr::V4(inner)))
         }
     }
 }
 
-fn v6_is_special(ip: std::net::Ipv6Addr) -> bool {
+fn is_special_ipv6_address(ip: std::net::Ipv6Addr) -> bool {
     ip.is_loopback() || ip.is_unspecified() || ip.is_multicast() || ip.is_unicast_link_local()
 }

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn network_grants_match_addresses_and_ports() {
+fn a_network_grant_allows_only_matching_addresses_and_ports() {
     for (grant, inside, outside) in [
         ("10.0.0.0/8:6379", vec!["10.1.2.3:6379", "[::ffff:10.1.2.3]:6379"], vec!["10.1.2.3:6380", "11.0.0.0:6379"]),
         ("10.1.2.3:8000-8100", vec!["10.1.2.3:8000", "10.1.2.3:8100"], vec!["10.1.2.3:7999", "10.1.2.4:8000"]),
@@ -21,7 +21,7 @@ fn network_grants_match_addresses_and_ports() {
 }
 
 #[test]
-fn invalid_network_grants_report_the_cause_and_an_example() {
+fn the_error_for_an_invalid_network_grant_includes_the_cause_and_an_example() {
     for (grant, why) in [
         ("10.0.0.0/8", "the port is missing"),
         ("*.example.com:6379", "wildcards are not supported"),
@@ -46,7 +46,7 @@ fn invalid_network_grants_report_the_cause_and_an_example() {
 }
 
 #[test]
-fn a_host_name_grant_covers_resolved_addresses_except_loopback_and_link_local() {
+fn a_host_name_grant_covers_a_resolved_address_unless_it_is_loopback_or_link_local() {
     let grant = NetworkGrant::parse("DB.example.:5432").unwrap();
     assert_eq!(grant.to_string(), "db.example:5432");
     for (name, to, allowed) in [
@@ -62,7 +62,7 @@ fn a_host_name_grant_covers_resolved_addresses_except_loopback_and_link_local() 
 }
 
 #[test]
-fn errors_for_invalid_capability_grants_name_the_allow_key() {
+fn the_error_for_an_invalid_grant_starts_with_the_name_of_the_setting() {
     for wrong in ["10.0.0.1:80", "10.0.0.1/8", "*", ""] {
         assert!(Hosts::parse_icmp(wrong).unwrap_err().to_string().starts_with("allow.icmp"), "{wrong}");
     }
@@ -78,7 +78,7 @@ fn errors_for_invalid_capability_grants_name_the_allow_key() {
 }
 
 #[test]
-fn url_grants_match_whole_path_segments_on_one_host() {
+fn a_url_grant_matches_whole_path_segments_on_a_single_host() {
     let grant = UrlGrant::parse("https://API.example.com/v1/").unwrap();
     assert_eq!(grant.to_string(), "https://api.example.com:443/v1");
     for (scheme, host, port, path, allowed) in [
@@ -103,7 +103,7 @@ fn url_grants_match_whole_path_segments_on_one_host() {
 }
 
 #[test]
-fn url_grants_accept_host_names_and_ip_addresses() {
+fn a_url_grant_accepts_a_host_name_or_an_ip_address() {
     for (grant, shown) in [
         ("http://localhost", "http://localhost:80"),
         ("http://my_host.local.:81", "http://my_host.local:81"),
@@ -116,7 +116,7 @@ fn url_grants_accept_host_names_and_ip_addresses() {
 }
 
 #[test]
-fn invalid_url_grants_report_the_cause() {
+fn the_error_for_an_invalid_url_grant_includes_the_cause() {
     for (grant, why) in [
         ("api.example.com/v1", "not a valid URL"),
         ("/v1", "the scheme is missing"),

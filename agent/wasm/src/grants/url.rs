@@ -75,7 +75,7 @@ impl fmt::Display for UrlGrant {
 }
 
 /// Returns the port of a URI authority. hyper's `port_u16` returns `None` for both a missing and an invalid port, so
-/// the text is checked too.
+/// this function checks the authority's text to tell the two cases apart.
 pub(crate) fn port_of(authority: &hyper::http::uri::Authority, default: u16) -> Option<u16> {
     match authority.port_u16() {
         Some(0) => None,

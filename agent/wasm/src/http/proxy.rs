@@ -1,8 +1,8 @@
 //! Sends the HTTPS requests of a plugin with `allow.proxy` through the agent's `HTTPS_PROXY`.
 //!
-//! The proxy must not widen the grants. It therefore gets a host name only if the name itself is granted, and otherwise
-//! an address that has been checked here. Loopback and link-local addresses are always connected to directly, because
-//! at the proxy they would mean other hosts.
+//! The proxy must not widen the grants. It therefore receives a host name only if the name itself is granted. Otherwise
+//! it receives an address that this module has checked. Connections to loopback and link-local addresses always bypass
+//! the proxy, because on the proxy's host these addresses would refer to different machines.
 
 use std::fmt::Display;
 use std::net::{IpAddr, SocketAddr};
@@ -20,8 +20,8 @@ use crate::failure::Denials;
 use crate::grants::is_special_address;
 use crate::lines::sanitize_line;
 
-/// How long to wait for the addresses of a name that the proxy can resolve instead. A network that needs a proxy often
-/// cannot resolve public names.
+/// The timeout of the local DNS lookup for a name that the proxy is allowed to resolve itself. A network that needs a
+/// proxy often cannot resolve public names.
 const OPTIONAL_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How a request reaches its destination.
@@ -47,7 +47,7 @@ async fn choose_route<'a>(to: &'a Destination, grants: &Grants, denials: &Denial
         let found = resolve(&*to.lookup, &to.host).await?;
         return allowed_addresses(to, &found, grants, denials).map(Route::Direct);
     };
-    Ok(match checked_addresses(to, grants, denials).await? {
+    Ok(match resolve_unless_proxy_resolves(to, grants, denials).await? {
         None => Route::Tunnel(proxy, named),
         Some(allowed) if is_special_address(allowed[0].ip()) => Route::Direct(allowed),
         Some(allowed) => Route::Tunnel(proxy, HostPort::from(allowed[0])),
@@ -59,8 +59,9 @@ fn report_failure(to: &Destination, cause: impl Display, denials: &Denials) -> E
     Error::DestinationUnavailable
 }
 
-/// After a direct connection has failed, tells the operator that the plugin could use the proxy.
-pub(super) fn report_if_unused(to: &Destination, error: &Error, grants: &Grants, denials: &Denials) {
+/// Tells the operator if the environment has a proxy for this destination but `allow.proxy` is not set. Call this after
+/// a direct connection has failed.
+pub(super) fn report_if_proxy_unused(to: &Destination, error: &Error, grants: &Grants, denials: &Denials) {
     if !grants.proxy && !matches!(error, Error::DestinationIpProhibited) && !matches!(proxy_for(to), Ok(None)) {
         denials.add(|| "did not use HTTPS_PROXY because allow.proxy is not set".to_owned());
     }
@@ -77,7 +78,7 @@ fn proxy_for(to: &Destination) -> Result<Option<(&Proxy, HostPort)>, ProxyUrlErr
 }
 
 /// Returns at least one allowed address of the destination, or `None` if the proxy may resolve the name itself.
-async fn checked_addresses(
+async fn resolve_unless_proxy_resolves(
     to: &Destination,
     grants: &Grants,
     denials: &Denials,
@@ -145,7 +146,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_proxy_is_asked_only_for_granted_destinations() {
+    async fn the_proxy_is_used_only_for_granted_destinations() {
         for (host, network, expected) in [
             ("public.test", None, "tunnel to public.test"),
             ("unresolved.test", None, "tunnel to unresolved.test"),
@@ -165,7 +166,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn local_and_exempt_hosts_and_plugins_without_the_grant_bypass_the_proxy() {
+    async fn the_proxy_is_bypassed_for_local_or_exempt_hosts_or_without_a_proxy_grant() {
         for (host, proxy) in [("localhost", true), ("::1", true), ("exempt.test", true), ("public.test", false)] {
             let route = route(host, &Grants { proxy, ..Grants::default() }).await;
             assert!(route.starts_with("direct"), "{host}: {route}");

@@ -1,4 +1,5 @@
-//! Accepts a status line with several spaces before the status code, for which hyper's client has no option.
+//! Repairs a status line that has several spaces before the status code, because hyper's client has no option to accept
+//! such a line.
 
 use std::io;
 use std::pin::Pin;
@@ -45,7 +46,8 @@ impl<R: AsyncRead + Unpin> AsyncRead for StatusLineRepair<R> {
             let is_closed = into.filled().len() == start;
             let length = self.remove_extra_spaces(&mut into.filled_mut()[start..]);
             into.set_filled(start + length);
-            // An empty result would mean the end of the stream.
+            // Read again if all bytes were removed, because the caller would interpret an empty read as the end of the
+            // stream.
             if length > 0 || is_closed {
                 return Poll::Ready(Ok(()));
             }
@@ -60,7 +62,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn only_the_spaces_before_the_status_code_are_removed_wherever_a_read_ends() {
+    async fn only_extra_spaces_before_the_status_code_are_removed_even_if_the_input_is_fragmented() {
         let response = b"HTTP/1.1    200  OK\r\n\r\n          body";
         for first in 0..response.len() {
             for second in first..response.len() {

@@ -14,7 +14,7 @@ async fn an_infinite_loop_hits_the_cpu_limit_without_blocking_other_tasks() {
     let plugin = fixture.load("hostile").await;
     let (grants, limits) = (no_grants(), Limits::default());
     let spinning = plugin.check(&grants, &limits, "spins", r#"{"do": "spin"}"#);
-    // The runtime has one thread, so the timer can fire only if the loop is interrupted.
+    // The runtime has one thread, so this timer can fire only if the guest's infinite loop is interrupted.
     let beside = tokio::time::sleep(Duration::from_millis(1));
     let ((), ran) = tokio::join!(beside, spinning);
     assert_report_contains(&ran, &["used its 100 ms of CPU time", "raise limits.cpu"]);
@@ -36,7 +36,7 @@ async fn sleeping_hits_the_wall_time_limit_and_uses_no_cpu_time() {
 }
 
 #[tokio::test]
-async fn a_dropped_run_releases_its_resources() {
+async fn a_canceled_plugin_run_releases_its_resources() {
     let fixture = Fixture::new();
     let plugin = fixture.load("hostile").await;
     let (grants, limits) = (no_grants(), Limits::default());
@@ -56,7 +56,7 @@ async fn a_memory_bomb_stops_at_the_memory_limit() {
 }
 
 #[tokio::test]
-async fn the_memory_of_all_runs_together_is_bounded() {
+async fn all_plugins_share_a_total_memory_limit() {
     let fixture = Fixture::with_settings(Some(crate::fixture::shared_cache()), 8 << 20, rustls::RootCertStore::empty());
     let ran = fixture
         .run_hostile_guest("eat", "", &no_grants(), &Limits { cpu: Duration::from_secs(5), ..Limits::default() })
@@ -65,7 +65,7 @@ async fn the_memory_of_all_runs_together_is_bounded() {
 }
 
 #[tokio::test]
-async fn runs_wait_for_memory_instead_of_failing() {
+async fn a_plugin_waits_instead_of_failing_when_memory_is_short() {
     let fixture = Fixture::with_settings(Some(crate::fixture::shared_cache()), 8 << 20, rustls::RootCertStore::empty());
     let (plugin, wall) = (fixture.load("hostile").await, Duration::from_millis(100));
     let mut runs = tokio::task::JoinSet::new();
@@ -120,7 +120,7 @@ async fn the_output_of_a_plugin_is_bounded() {
 }
 
 #[tokio::test]
-async fn log_lines_are_limited_truncated_and_sanitized() {
+async fn log_lines_are_capped_in_number_and_length_and_are_sanitized() {
     let fixture = Fixture::new();
     let ran = fixture.run_hostile_guest("log", "1000", &no_grants(), &Limits::default()).await;
     assert_eq!(ran.usage.log_lines_dropped, 1000 - 64);

@@ -57,7 +57,7 @@ async fn a_plugin_is_recompiled_if_its_cache_entry_is_damaged() {
 }
 
 #[tokio::test]
-async fn a_cache_entry_with_another_mac_key_or_file_name_is_not_trusted() {
+async fn a_cache_entry_is_not_trusted_if_its_file_name_or_the_mac_key_changes() {
     let folder = tempfile::tempdir().unwrap();
     let cache = folder.path();
     let fixture = fixture_with_cache(cache);

@@ -1,5 +1,5 @@
-//! Tests each capability with its grant, without a grant, with a grant for a similar resource, and in a plugin that
-//! hangs.
+//! Tests each capability in four cases: with its grant, without a grant, with a grant for a similar resource, and in a
+//! plugin that hangs.
 
 use crate::fixture::{CheckReport, Fixture, assert_report_contains, network_grants};
 use agent_wasm::{DirectoryGrant, Grants, Hosts, Limits, Plugin};
@@ -50,7 +50,7 @@ impl DevicePluginFixture {
         assert_report_contains(&self.run(grants, json!({"use": capability, "with": with})).await, words);
     }
 
-    fn count_holding_log_lines(&self) -> usize {
+    fn count_resource_acquisitions(&self) -> usize {
         self.fixture.log.messages().iter().filter(|line| *line == "holding").count()
     }
 
@@ -61,10 +61,10 @@ impl DevicePluginFixture {
         let sleeping = Limits { wall: Duration::from_secs(2), ..generous_limits() };
         let spinning = Limits { cpu: Duration::from_millis(200), ..generous_limits() };
         for (then, limits, remedy) in [("hang", sleeping, "limits.wall"), ("spin", spinning, "limits.cpu")] {
-            let holders = self.count_holding_log_lines();
+            let holders = self.count_resource_acquisitions();
             let config = json!({"use": capability, "with": with, "then": then}).to_string();
             assert_report_contains(&self.plugin.check(grants, &limits, "check", &config).await, &[remedy]);
-            assert_eq!(self.count_holding_log_lines(), holders + 1, "the run got the resource");
+            assert_eq!(self.count_resource_acquisitions(), holders + 1, "the run got the resource");
             wait_until("the run's descriptors are closed", || count_open_descriptors() <= descriptors).await;
             self.assert_capability_reports(grants, capability, with, &["Passing"]).await;
         }
@@ -120,7 +120,7 @@ async fn icmp_reaches_only_granted_hosts() {
     devices.assert_released_after_hang(&icmp_grants("127.0.0.1"), "icmp", "127.0.0.1").await;
 }
 
-/// A pseudo-terminal whose other end answers each write in upper case.
+/// A pseudo-terminal whose other end echoes all input in uppercase.
 struct UppercaseEchoTerminal {
     process: Child,
     path: String,
@@ -184,7 +184,7 @@ async fn a_serial_port_has_only_one_user_at_a_time() {
 
     let holder = devices.run(&direct, json!({"use": "serial", "with": port.path, "then": "hang"}));
     let second = async {
-        wait_until("the first run holds the port", || devices.count_holding_log_lines() == 1).await;
+        wait_until("the first run holds the port", || devices.count_resource_acquisitions() == 1).await;
         devices.run(&aliased, impatient.clone()).await
     };
     tokio::select! {
@@ -207,7 +207,7 @@ async fn a_serial_port_has_only_one_user_at_a_time() {
     queued().await;
 }
 
-/// Starts a TCP server that answers `hello` in upper case, one connection after the other.
+/// Starts a TCP server that echoes `hello` in uppercase, and serves one connection at a time.
 async fn start_uppercase_gateway() -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -236,13 +236,13 @@ async fn a_plugin_connects_only_to_granted_gateways() {
 }
 
 #[tokio::test]
-async fn a_gateway_has_only_one_user_at_a_time_under_all_its_names() {
+async fn a_gateway_is_locked_for_exclusive_use_even_across_host_name_aliases() {
     let (devices, address) = (DevicePluginFixture::new().await, start_uppercase_gateway().await);
     devices.fixture.names.set("localhost", "127.0.0.1");
     let (grants, alias) = (network_grants(&["127.0.0.1:*"]), format!("localhost:{}", address.port()));
     let holder = devices.run(&grants, json!({"use": "gateway", "with": address.to_string(), "then": "hang"}));
     let second = async {
-        wait_until("the first run is connected", || devices.count_holding_log_lines() == 1).await;
+        wait_until("the first run is connected", || devices.count_resource_acquisitions() == 1).await;
         devices.run(&grants, json!({"use": "gateway", "with": alias, "timeout_ms": 200})).await
     };
     tokio::select! {
@@ -297,7 +297,7 @@ fn answer_datagrams(socket: UdpSocket) {
 }
 
 #[tokio::test]
-async fn udp_reaches_only_granted_ports_and_times_out() {
+async fn udp_reaches_only_granted_ports_and_has_a_timeout() {
     let devices = DevicePluginFixture::new().await;
     let (server, silent) =
         (UdpSocket::bind("127.0.0.1:0").await.unwrap(), UdpSocket::bind("127.0.0.1:0").await.unwrap());
@@ -400,7 +400,7 @@ async fn a_sysfs_class_grant_allows_only_the_devices_of_that_class() {
 }
 
 #[tokio::test]
-async fn saved_state_is_per_check_and_survives_a_run_that_hangs() {
+async fn each_check_has_its_own_saved_state_and_keeps_it_after_a_hang() {
     let devices = DevicePluginFixture::new().await;
     let grants = Grants { state: true, ..Grants::default() };
     let count = r#"{"use": "count"}"#;
@@ -423,7 +423,7 @@ async fn saved_state_is_per_check_and_survives_a_run_that_hangs() {
     let hanging = Grants { environment: vec!["CARGO_PKG_NAME".to_owned()], ..grants.clone() };
     let limits = Limits { wall: Duration::from_secs(2), ..generous_limits() };
     assert_report_contains(&devices.plugin.check(&hanging, &limits, "a", count).await, &["limits.wall"]);
-    assert_eq!(devices.count_holding_log_lines(), 1);
+    assert_eq!(devices.count_resource_acquisitions(), 1);
     assert_report_contains(&devices.plugin.check(&grants, &generous_limits(), "a", count).await, &["run 4"]);
 
     devices.assert_capability_reports(&grants, "state", &"x".repeat(8192), &["Passing"]).await;

@@ -1,4 +1,5 @@
-//! Test fixtures: guests that are built once, a host with a captured log and a fake resolver, and a host health check.
+//! Test fixtures: guests that are built once, a host with a captured log and a fake resolver, and an assertion that the
+//! host still works.
 
 use agent_wasm::{
     CheckOutcome, Failure, Grants, Host, HostSettings, Limits, LogLevel, LogLine, Lookup, LookupFuture, NetworkGrant,

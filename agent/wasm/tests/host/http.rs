@@ -69,7 +69,7 @@ async fn a_granted_url_is_allowed_and_similar_urls_are_denied() {
 }
 
 #[tokio::test]
-async fn names_that_resolve_to_special_or_ungranted_addresses_are_denied() {
+async fn a_host_name_is_denied_if_it_resolves_to_a_special_or_ungranted_address() {
     let fixture = Fixture::new();
     let port = start_http_server().await;
     let url = format!("http://api.example:{port}");
@@ -100,7 +100,7 @@ async fn names_that_resolve_to_special_or_ungranted_addresses_are_denied() {
 }
 
 #[tokio::test]
-async fn bodies_and_the_number_of_requests_are_bounded() {
+async fn the_body_size_and_the_number_of_requests_are_bounded() {
     let fixture = Fixture::new();
     let at = format!("http://127.0.0.1:{}", start_http_server().await);
     let limits = Limits { cpu: Duration::from_secs(5), ..Limits::default() };

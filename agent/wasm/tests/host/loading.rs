@@ -55,7 +55,7 @@ async fn non_components_are_rejected_with_the_reason() {
 }
 
 #[tokio::test]
-async fn the_load_error_names_the_unsupported_plugin_interface_or_version() {
+async fn loading_fails_with_an_error_that_names_the_unsupported_interface_or_version() {
     let trivial = guest_component("trivial");
     let text = load_error_message(replace_name_in_component(
         &trivial,
@@ -79,13 +79,13 @@ async fn the_load_error_names_the_unsupported_plugin_interface_or_version() {
 }
 
 #[tokio::test]
-async fn a_trap_during_describe_fails_the_load() {
+async fn loading_fails_if_the_describe_function_traps() {
     let text = load_error_message(guest_component("trapping")).await;
     assert!(text.contains("describe function failed: the plugin crashed"), "{text}");
 }
 
 #[tokio::test]
-async fn precompiled_code_runs_only_on_its_target() {
+async fn precompiled_code_runs_only_on_its_target_architecture() {
     let fixture = Fixture::new();
     let trivial = guest_component("trivial");
     let (here, elsewhere) = match cfg!(target_arch = "aarch64") {

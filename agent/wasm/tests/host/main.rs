@@ -1,5 +1,5 @@
-//! Tests the plugin host with real components: how each attack of the hostile guest ends, which operations grants
-//! allow, and which components are loaded or rejected.
+//! Tests the plugin host with real components: the outcome of each attack by the hostile guest, the operations that
+//! grants allow, and which components are loaded or rejected.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 

@@ -60,7 +60,7 @@ async fn plugins_cannot_listen() {
 }
 
 #[tokio::test]
-async fn a_host_name_is_authorized_by_the_address_it_currently_resolves_to() {
+async fn an_address_grant_allows_a_host_name_only_while_the_name_resolves_to_that_address() {
     let fixture = Fixture::new();
     let port = start_welcome_server().await;
     let grants = network_grants(&[&format!("127.0.0.1:{port}")]);
@@ -78,7 +78,7 @@ async fn a_host_name_is_authorized_by_the_address_it_currently_resolves_to() {
 }
 
 #[tokio::test]
-async fn opening_sockets_stops_at_the_limit() {
+async fn the_number_of_sockets_that_a_run_can_open_is_limited() {
     let fixture = Fixture::new();
     let grants = network_grants(&["127.0.0.1:*"]);
     for (kind, open) in [("tcp sockets", 8), ("udp sockets", 8)] {
@@ -91,7 +91,7 @@ async fn opening_sockets_stops_at_the_limit() {
 }
 
 #[tokio::test]
-async fn dns_lookups_stop_at_the_limit() {
+async fn the_number_of_dns_lookups_is_limited() {
     let fixture = Fixture::new();
     fixture.names.set("many.example", "127.0.0.1");
     let ran = fixture.run_hostile_guest("names", "10000", &network_grants(&["127.0.0.1:*"]), &Limits::default()).await;

@@ -96,7 +96,8 @@ fn a_malformed_record_does_not_hide_the_other_records_of_its_packet() {
     let intact = intact.build_bytes_vec().unwrap();
     for (what, record) in malformed {
         let mut packet = [&intact[..12], record, &intact[12..]].concat();
-        // The header also counts a record that is missing.
+        // Raise the header's answer count by 2: one for the malformed record, and one for a record that is missing from
+        // the packet.
         packet[7] += 2;
         let mut browser = browser("_ipp._tcp").unwrap();
         browser.receive(&packet, DEVICE).unwrap();
@@ -105,7 +106,7 @@ fn a_malformed_record_does_not_hide_the_other_records_of_its_packet() {
 }
 
 #[test]
-fn irregular_names_addresses_and_withdrawals_do_not_hide_a_device() {
+fn a_device_is_found_despite_a_dotted_name_unusable_addresses_and_a_withdrawn_old_port() {
     let instance = "Room 1.2._ipp._tcp.local";
     let location = |port| {
         record(instance, RData::SRV(SRV { priority: 0, weight: 0, port, target: Name::new_unchecked("lobby.local") }))
@@ -136,7 +137,7 @@ fn malformed_service_types_are_rejected() {
 }
 
 #[test]
-fn too_many_instances_fail_the_run() {
+fn browsing_fails_if_too_many_instances_are_announced() {
     let mut browser = browser("_ipp._tcp").unwrap();
     let mut announce = |number: usize| {
         browser

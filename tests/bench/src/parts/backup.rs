@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use crate::http::send_each_once;
 use crate::options::{Options, SystemKind};
-use crate::process::{peak_resident_bytes, reset_peak};
+use crate::process::{peak_resident_bytes, reset_peak_resident_bytes};
 use crate::report::{Figure, Metric, RESIDENT_MEMORY, TIME, bytes_to_mib};
 use crate::subject::{Mode, ProcessUnderTest, Target, data_folder};
 use crate::wire;
@@ -31,7 +31,7 @@ pub fn measure_backup_memory(options: &Options, kind: SystemKind) -> io::Result<
     let mut figures = Vec::new();
     let mut measure = |line, subject: &ProcessUnderTest, verb, new_state_bytes| {
         subject.wait_until_idle()?;
-        reset_peak(subject.id())?;
+        reset_peak_resident_bytes(subject.id())?;
         let (before, started) = (subject.usage()?.resident, Instant::now());
         let mut command = Command::new(&options.lictor);
         command.args(["snapshot", verb, &format!("-http-addr={}:8500", subject.address)]);

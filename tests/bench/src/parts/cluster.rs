@@ -3,7 +3,7 @@
 
 use std::io;
 
-use super::key::{READ_KEY_COUNT, encode_key_read, run_write_load, write_figures, write_keys_for_reads};
+use super::key::{READ_KEY_COUNT, encode_key_read, figures_for_write_load, run_write_load, write_keys_for_reads};
 use crate::cluster::Cluster;
 use crate::etcd;
 use crate::http::{RequestSequence, run_http_load};
@@ -28,14 +28,15 @@ pub const CLIENT_AGENT_CONSISTENT_GET_LINE: &str = "KV GET ?consistent through a
 
 const CLIENTS: usize = 64;
 
-/// Measures writes at the leader, from many clients and from a single client. The limit is that of one server.
+/// Measures writes at the leader, from many clients and from a single client. For `SystemKind::Limit`, measures a
+/// single server instead of a cluster.
 pub fn measure_cluster_writes(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
     if kind == SystemKind::Limit {
         return measure_writes(options, kind, &ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?);
     }
     let mut cluster = Cluster::start_and_wait(options, kind, Mode::Quick, 0)?;
     let leader = cluster.leader()?;
-    let target = cluster.load_target_through(&cluster.servers[leader]);
+    let target = cluster.target_via_member(&cluster.servers[leader]);
     measure_writes(options, kind, &target)
 }
 
@@ -43,7 +44,7 @@ fn measure_writes(options: &Options, kind: SystemKind, target: &impl Target) -> 
     let mut figures = Vec::new();
     for (line, clients, number) in [(CLUSTER_PUT_LINE, CLIENTS, 0), (SINGLE_CLIENT_CLUSTER_PUT_LINE, 1, 1)] {
         let outcome = run_write_load(LoadPlan::of(options, clients), target, kind, number)?;
-        figures.extend(write_figures(line, kind, &outcome));
+        figures.extend(figures_for_write_load(line, kind, &outcome));
     }
     Ok(figures)
 }
@@ -52,14 +53,14 @@ fn encode_consistent_read(turn: RequestSequence, request: &mut Vec<u8>) {
     wire::encode_get(request, format_args!("/v1/kv/bench/read/{:04}?consistent", turn.pick_index_below(1_000)));
 }
 
-/// Measures reads through a follower and through a client agent. etcd has no client agents, and its linearizable
-/// reads stand for both kinds of reads.
+/// Measures reads through a follower and through a client agent. etcd has no client agents, so it is measured only
+/// through a follower. Its linearizable reads are reported as both default and consistent reads.
 pub fn measure_cluster_reads(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
     let mut cluster = Cluster::start_and_wait(options, kind, Mode::Quick, 1)?;
     let leader = cluster.leader()?;
     let plan = LoadPlan::of(options, CLIENTS);
     if kind == SystemKind::Etcd {
-        let target = cluster.load_target_through(&cluster.servers[(leader + 1) % cluster.servers.len()]);
+        let target = cluster.target_via_member(&cluster.servers[(leader + 1) % cluster.servers.len()]);
         let outcome = etcd::run_etcd_read_load(plan, &target, READ_KEY_COUNT, false)?.require_no_errors()?;
         return Ok([FOLLOWER_GET_LINE, FOLLOWER_CONSISTENT_GET_LINE].map(|line| outcome.figures(line)).concat());
     }
@@ -71,7 +72,7 @@ pub fn measure_cluster_reads(options: &Options, kind: SystemKind) -> io::Result<
         (FOLLOWER_GET_LINE, FOLLOWER_CONSISTENT_GET_LINE, follower),
         (CLIENT_AGENT_GET_LINE, CLIENT_AGENT_CONSISTENT_GET_LINE, client),
     ] {
-        let target = cluster.load_target_through(asked);
+        let target = cluster.target_via_member(asked);
         figures.extend(run_http_load(plan, &target, encode_key_read)?.require_no_errors()?.figures(line));
         figures.extend(
             run_http_load(plan, &target, encode_consistent_read)?.require_no_errors()?.figures(consistent_line),

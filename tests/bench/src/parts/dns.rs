@@ -28,9 +28,10 @@ const QUERY_SCENARIOS: [(&str, &str, u16); 4] = [
     (SRV_50_INSTANCES_LINE, LARGE_SERVICE_NAME, SRV),
 ];
 
-/// Runs the four DNS loads in sequence on one process. The echo server is measured once for all four loads.
+/// Runs the four DNS loads in sequence on one process. For `SystemKind::Limit` (the echo server), runs only one load
+/// and reports its result for all four.
 pub fn measure_dns_queries(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
-    // Each run has four loads, so shorten them to keep the part under two minutes.
+    // Shorten the loads, because each run has four of them and this benchmark should take less than two minutes.
     let plan = LoadPlan { clients: CLIENTS, warm_up: options.warm_up / 2, length: options.length * 2 / 3 };
     if kind == SystemKind::Limit {
         let mut subject = ProcessUnderTest::start(options, kind, Mode::Quick)?;

@@ -1,4 +1,5 @@
-//! Kills the leader of three servers, and measures the time until writes succeed again and until its node is critical.
+//! Kills the leader of a three-server cluster. Measures the time until writes succeed again, and the time until the
+//! killed node is critical in the catalog.
 
 use std::io;
 use std::time::Duration;
@@ -55,7 +56,8 @@ fn measure_leader_loss(
     survivor.caller.put("/v1/kv/before", b"x")?;
     let killed = Instant::now();
     dead.kill()?;
-    // Retry, because a server holds a write for a while and then reports that there is no leader.
+    // Retry, because without a leader the server delays the write for a while and then rejects it with a no-leader
+    // error.
     while survivor.caller.put("/v1/kv/after", b"x").is_err() {
         if killed.elapsed() > FAILOVER_TIMEOUT {
             return Err(io::Error::other("no write was taken again"));

@@ -50,8 +50,8 @@ pub fn write_keys_for_reads(subject: &mut ProcessUnderTest) -> io::Result<()> {
         .try_for_each(|number| subject.caller.put(&format!("/v1/kv/bench/read/{number:04}"), &[b'v'; 100]).map(drop))
 }
 
-/// Runs a write load against any system. Loads on the same data need different values of `load_number`, so that no key
-/// gets the value that it had before. For one client, the limit is the disk's rate of syncs.
+/// Runs a write load against any system. Each load on the same data needs its own `load_number`, so that no write
+/// repeats a key's previous value. With one client, `SystemKind::Limit` measures the disk's sync rate directly.
 ///
 /// # Errors
 /// A write fails.
@@ -70,8 +70,8 @@ pub fn run_write_load(plan: LoadPlan, target: &impl Target, kind: SystemKind, lo
     outcome?.require_no_errors()
 }
 
-/// Returns the figures of a write load. The limit has only a rate and latencies.
-pub fn write_figures(line: &'static str, kind: SystemKind, outcome: &Outcome) -> Vec<Figure> {
+/// Returns the figures of a write load. For `SystemKind::Limit`, returns only the rate and the latencies.
+pub fn figures_for_write_load(line: &'static str, kind: SystemKind, outcome: &Outcome) -> Vec<Figure> {
     let mut figures = outcome.figures(line);
     figures.push(bytes_written_figure(line, outcome));
     figures.retain(|figure| kind != SystemKind::Limit || [RATE, P50, P99].contains(&figure.metric));
@@ -82,7 +82,7 @@ pub fn write_figures(line: &'static str, kind: SystemKind, outcome: &Outcome) ->
 pub fn measure_kv_writes(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
     let subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
     let outcome = run_write_load(LoadPlan::of(options, CLIENTS), &subject, kind, 0)?;
-    let mut figures = write_figures(KV_PUT_LINE, kind, &outcome);
+    let mut figures = figures_for_write_load(KV_PUT_LINE, kind, &outcome);
     drop(subject);
     if let Some(value) = syncs_per_write(options, kind)? {
         figures.push(Figure { line: KV_PUT_LINE, metric: SYNCS_PER_REQUEST, value });
@@ -90,10 +90,10 @@ pub fn measure_kv_writes(options: &Options, kind: SystemKind) -> io::Result<Vec<
     Ok(figures)
 }
 
-/// Measures writes from a single client, each of which waits for its own sync. Also measures the edge profile.
+/// Measures writes from a single client, where each write waits for its own sync. Also measures the `edge` profile.
 pub fn measure_single_client_writes(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
-    // Do not return early if the agent fails to start. The concurrent runs wait for this run in every time slice, so
-    // this run must still take part in each slice.
+    // Do not return early if the agent fails to start. The concurrent runs of all systems take turns with this run and
+    // wait for it in every time slice, so this run must still take part in each slice.
     let mut subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick);
     let outcomes = [SINGLE_CLIENT_PUT_LINE, SINGLE_CLIENT_EDGE_PUT_LINE].map(|line| {
         if line == SINGLE_CLIENT_EDGE_PUT_LINE
@@ -111,7 +111,7 @@ pub fn measure_single_client_writes(options: &Options, kind: SystemKind) -> io::
     });
     let mut figures = Vec::new();
     for (line, outcome) in outcomes {
-        figures.extend(write_figures(line, kind, &outcome?));
+        figures.extend(figures_for_write_load(line, kind, &outcome?));
     }
     Ok(figures)
 }
@@ -183,7 +183,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn strace_counts_are_summed_over_all_sync_system_calls() {
+    fn all_sync_calls_in_an_strace_summary_are_counted() {
         let table = "% time     seconds  usecs/call     calls    errors syscall
 ------ ----------- ----------- --------- --------- ----------------
  90.00    0.002491          49        50           fsync

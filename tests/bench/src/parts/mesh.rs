@@ -54,7 +54,8 @@ fn start_echo_server() -> io::Result<Ipv4Addr> {
     Ok(address)
 }
 
-/// Registers a service with a sidecar. If `upstream` is set, the sidecar has a `db` upstream at that port offset.
+/// Registers a service with a sidecar. If `upstream` is set, the sidecar has a `db` upstream on port
+/// `FIRST_UPSTREAM_PORT + upstream`.
 fn register_service_with_sidecar(
     subject: &mut ProcessUnderTest,
     name: &str,
@@ -73,7 +74,7 @@ fn register_service_with_sidecar(
     Ok(())
 }
 
-/// Waits until data makes a round trip through the upstream with this port offset.
+/// Waits until data makes a round trip through the upstream on port `FIRST_UPSTREAM_PORT + number`.
 fn wait_for_upstream(subject: &ProcessUnderTest, number: u16) -> io::Result<()> {
     let address = SocketAddr::from((subject.address, FIRST_UPSTREAM_PORT + number));
     let deadline = Instant::now() + AGENT_TIMEOUT;
@@ -192,17 +193,17 @@ pub fn measure_proxy_processes(options: &Options, kind: SystemKind) -> io::Resul
 
 /// Measures the memory of 10 sidecars that run inside the agent, after each has proxied traffic.
 pub fn measure_sidecar_memory(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
-    const COUNT: u16 = 10;
+    const SIDECAR_COUNT: u16 = 10;
     let mut subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Durable)?;
     subject.configure(options, "connect { sidecars = true }\n")?;
     let service = start_echo_server()?;
     subject.wait_until_idle()?;
     let before = subject.usage()?;
     register_service_with_sidecar(&mut subject, "db", service, None)?;
-    for number in 1..COUNT {
+    for number in 1..SIDECAR_COUNT {
         register_service_with_sidecar(&mut subject, &format!("web-{number}"), service, Some(number))?;
     }
-    for number in 1..COUNT {
+    for number in 1..SIDECAR_COUNT {
         wait_for_upstream(&subject, number)?;
     }
     subject.wait_until_idle()?;
@@ -210,6 +211,6 @@ pub fn measure_sidecar_memory(options: &Options, kind: SystemKind) -> io::Result
     Ok(vec![Figure {
         line: SIDECAR_MEMORY_LINE,
         metric: MEMORY_PER_ITEM,
-        value: added as f64 / 1024.0 / f64::from(COUNT),
+        value: added as f64 / 1024.0 / f64::from(SIDECAR_COUNT),
     }])
 }

@@ -70,7 +70,7 @@ impl Drop for Haproxy {
     }
 }
 
-/// Measures the agent's proxies and HAProxy, if it is installed, and then the agent's memory.
+/// Measures the agent's proxies, then HAProxy if it is installed, and finally the agent's memory.
 pub fn measure_routed_http(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
     let mut subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Durable)?;
     subject.configure(options, "connect { sidecars = true }\n")?;
@@ -187,7 +187,7 @@ fn read_head(reader: &mut BufReader<TcpStream>) -> io::Result<String> {
     Ok(head)
 }
 
-/// Waits until a proxy forwards requests, and applies both the rewrite and the intention.
+/// Waits until the proxy on `port` forwards requests and applies both the path rewrite and the intention.
 fn wait_for_routes(subject: &ProcessUnderTest, port: u16) -> io::Result<()> {
     let has_status = |path: &str, status: &str| {
         request((subject.address, port).into(), path).is_ok_and(|(head, _)| head.split(' ').nth(1) == Some(status))
@@ -233,7 +233,8 @@ fn measure_idle_proxies(subject: &mut ProcessUnderTest) -> io::Result<Figure> {
     })
 }
 
-/// Starts a service that responds to `/large` with [`LARGE_DOWNLOAD_BYTES`] bytes, and to every other path with 100 bytes.
+/// Starts a service that responds to `/large` with [`LARGE_DOWNLOAD_BYTES`] bytes, and to every other path with 100
+/// bytes.
 fn start_service(address: Ipv4Addr) -> io::Result<()> {
     let listener = TcpListener::bind((address, SERVICE_PORT))?;
     thread::spawn(move || {

@@ -1,4 +1,4 @@
-//! 500 ping checks: the `ping` plugin in lictor, and `check_ping` of the Monitoring Plugins in Consul.
+//! Benchmarks 500 ping checks. lictor uses its `ping` plugin, and Consul runs `check_ping` from the Monitoring Plugins.
 
 use std::fs;
 use std::io;
@@ -29,8 +29,8 @@ const PACKETS_PER_RUN: u32 = 3;
 const INTERVAL: Duration = Duration::from_secs(10);
 /// The length of the measurement, in intervals.
 const MEASURED_INTERVALS: u32 = 6;
-/// The minimum acceptable fraction of the nominal check rate. Consul starts an interval when a run ends, and
-/// `check_ping` takes 2 s, so Consul reaches 83% of the nominal rate.
+/// The minimum acceptable fraction of the nominal check rate. Consul starts the next interval only when a check run
+/// ends, and `check_ping` takes 2 s, so Consul reaches 83% of the nominal rate.
 const CHECK_RATE_FRACTION_MIN: f64 = 0.75;
 
 /// Measures the whole agent and its child processes while all checks pass.
@@ -45,7 +45,7 @@ pub fn measure_ping_checks(options: &Options, kind: SystemKind) -> io::Result<Ve
     let (mut resident, mut anonymous) = (0, 0);
     for _ in 0..MEASURED_INTERVALS {
         subject.pause(INTERVAL);
-        // A failed check keeps its status until its next run, so this polling misses no failure.
+        // Polling once per interval misses no failure, because a failed check keeps its status until its next run.
         verify_none_fails(&mut subject)?;
         let usage = subject.usage()?;
         (resident, anonymous) = (resident.max(usage.resident), anonymous.max(usage.anonymous));
@@ -53,7 +53,7 @@ pub fn measure_ping_checks(options: &Options, kind: SystemKind) -> io::Result<Ve
     let (seconds, after) = (started.elapsed().as_secs_f64(), subject.usage()?);
     let runs = (count_echo_replies()? - replies_before) as f64 / f64::from(PACKETS_PER_RUN);
 
-    if let Some(check) = first_incomplete_check(&mut subject)? {
+    if let Some(check) = first_unsuccessful_check(&mut subject)? {
         return Err(io::Error::other(format!("a ping check does not pass: {check}")));
     }
     let nominal = f64::from(CHECKS) * seconds / INTERVAL.as_secs_f64();
@@ -125,7 +125,7 @@ fn wait_until_all_pass(subject: &mut ProcessUnderTest) -> io::Result<()> {
     loop {
         subject.pause(INTERVAL);
         attempts += 1;
-        match first_incomplete_check(subject)? {
+        match first_unsuccessful_check(subject)? {
             None => return Ok(()),
             Some(check) if attempts == 6 => {
                 return Err(io::Error::other(format!("a ping check does not pass: {check}")));
@@ -136,7 +136,7 @@ fn wait_until_all_pass(subject: &mut ProcessUnderTest) -> io::Result<()> {
 }
 
 /// Returns the first check that is not passing or whose output does not report a reply to every ping.
-fn first_incomplete_check(subject: &mut ProcessUnderTest) -> io::Result<Option<Value>> {
+fn first_unsuccessful_check(subject: &mut ProcessUnderTest) -> io::Result<Option<Value>> {
     let checks: serde_json::Map<String, Value> = serde_json::from_slice(&subject.caller.get("/v1/agent/checks")?)?;
     if checks.len() != CHECKS as usize {
         return Err(io::Error::other(format!("the agent has {} checks, not {CHECKS}", checks.len())));

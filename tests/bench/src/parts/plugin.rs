@@ -1,7 +1,8 @@
-//! Benchmarks custom checks, which are plugins in lictor and scripts in Consul: 100 runs per second of a no-op check.
+//! Benchmarks custom checks by running a no-op check 100 times per second. A custom check is a plugin in lictor and a
+//! script in Consul.
 //!
-//! The effect on native checks is measured at the servers that they connect to. Load time and memory are measured on an
-//! agent with a warm code cache.
+//! To measure how the custom checks affect native TCP checks, the benchmark runs TCP listeners and records when each
+//! native check connects. The load time and memory of plugins are measured on an agent with a warm code cache.
 
 use std::fmt::Write as _;
 use std::io;
@@ -26,7 +27,7 @@ use crate::subject::{Mode, ProcessUnderTest, Target, data_folder};
 pub const NO_OP_CHECKS_LINE: &str = "100 checks a second that do nothing";
 /// The report line for a check rate high enough to keep the agent awake and its caches warm.
 pub const WARM_AGENT_LINE: &str = "1 000 checks a second that do nothing";
-/// The report line for the native checks that run alongside.
+/// The report line for the native checks that run alongside the no-op checks.
 pub const NATIVE_CHECKS_LINE: &str = "10 TCP checks meanwhile, off their interval";
 /// The report line for the plugin load time.
 pub const PLUGIN_LOAD_TIME_LINE: &str = "load a plugin that was compiled before";
@@ -37,7 +38,7 @@ pub const LOADED_PLUGIN_MEMORY_LINE: &str = "a plugin that is loaded and idle";
 const CHECK_COUNT: u32 = 100;
 /// The number of checks for [`WARM_AGENT_LINE`].
 const WARM_AGENT_CHECK_COUNT: u32 = 1000;
-/// The number of native checks that run alongside.
+/// The number of native checks that run alongside the no-op checks.
 const NATIVE_CHECK_COUNT: u32 = 10;
 /// The shortest interval that Consul allows for script checks.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -91,7 +92,7 @@ fn measure_no_op_checks(options: &Options, kind: SystemKind) -> io::Result<Vec<F
         |body: &[u8]| count_occurrences(body, br#""Status":"passing""#) == (CHECK_COUNT + NATIVE_CHECK_COUNT) as usize;
     subject.wait_until("/v1/agent/checks", passing)?;
     let watched = runtime.block_on(measure_running_checks(servers, &subject))?;
-    // The run count ignores the time that each run takes, because that time is much shorter than the interval.
+    // Estimate the number of runs from the interval alone, because a run takes much less time than the interval.
     let runs = f64::from(CHECK_COUNT) * MEASUREMENT_DURATION.as_secs_f64() / INTERVAL.as_secs_f64();
     let spent = watched.cpu.saturating_sub(at_rest).as_secs_f64();
     Ok(vec![
@@ -101,7 +102,7 @@ fn measure_no_op_checks(options: &Options, kind: SystemKind) -> io::Result<Vec<F
     ])
 }
 
-/// Measures an agent with so many checks that they run back to back.
+/// Measures an agent that has so many checks that one check run directly follows another.
 fn measure_warm_agent(options: &Options) -> io::Result<Figure> {
     let files = tempfile::Builder::new().prefix("plugins-").tempdir_in(data_folder()?)?;
     let mut subject = ProcessUnderTest::start_and_wait(options, SystemKind::Lictor, Mode::Quick)?;
@@ -199,7 +200,7 @@ fn measure_plugin_loading(options: &Options) -> io::Result<Vec<Figure>> {
     subject.configure(options, "")?;
     subject.wait_until_idle()?;
     let without = subject.usage()?;
-    // This is the largest guest in tests/guests, with more code than a typical check.
+    // `hostile` is the largest test plugin in tests/guests, and has more code than a typical check.
     let more = write_plugin_versions(&files, "hostile", PLUGINS)?;
     subject.configure(options, &more)?;
     wait_until_serving(&mut subject, PLUGINS)?;
@@ -215,7 +216,7 @@ fn measure_plugin_loading(options: &Options) -> io::Result<Vec<Figure>> {
     ])
 }
 
-/// Writes several versions of a guest, and returns the configuration that declares them.
+/// Writes several versions of a test plugin, and returns the configuration that declares them.
 fn write_plugin_versions(files: &TempDir, name: &str, versions: u8) -> io::Result<String> {
     let component = guest_component(name);
     let mut more = String::new();

@@ -15,7 +15,8 @@ pub const POOL_SERVER_LINE: &str = "one of 3 servers in a pool of 100, idle for 
 pub const POOL_CLIENT_LINE: &str = "one of 97 clients, idle for 60 s";
 
 const MEMBERS: usize = 100;
-/// The delay after the last agent joins, for gossip to spread, the catalog to be written and logs to be compacted.
+/// The delay after the last agent joins. It allows time for gossip to spread, for catalog writes, and for log
+/// compaction.
 const SETTLE_DELAY: Duration = Duration::from_secs(45);
 const MEASUREMENT_DURATION: Duration = Duration::from_secs(60);
 

@@ -1,4 +1,5 @@
-//! 100 checks of the precompiled `script` plugin under the `edge` profile. Each one reads a JSON page.
+//! Benchmarks 100 checks that use the precompiled `script` plugin under the `edge` profile. Each check reads a JSON
+//! page.
 
 use std::io::{self, Read, Write};
 use std::path::Path;
@@ -7,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use real::servers::mock_server;
+use real::servers::start_mock_server;
 use serde_json::{Map, Value, json};
 
 use super::ping::precompile;
@@ -26,10 +27,10 @@ const CHECKS: u32 = 100;
 const INTERVAL: Duration = Duration::from_secs(10);
 /// The length of the measurement, in intervals.
 const MEASURED_INTERVALS: u32 = 6;
-/// How often the agent's memory is read during an interval.
+/// The number of times that the agent's memory use is sampled in each interval.
 const SAMPLES_PER_INTERVAL: u32 = 100;
 
-const PAGE: &str = r#"{"status": "online", "load": 35, "battery": {"charge": 87, "runtime": 1260}}"#;
+const DEVICE_STATUS_JSON: &str = r#"{"status": "online", "load": 35, "battery": {"charge": 87, "runtime": 1260}}"#;
 const SCRIPT: &str = r#"
     const ups = http.get(config.url).json();
     measure("battery_percent", ups.battery.charge, { warning_below: 50, critical_below: 20 });
@@ -38,7 +39,8 @@ const SCRIPT: &str = r#"
     if (ups.status !== "online") warning(`the UPS is ${ups.status}`);
 "#;
 
-/// Measures the whole agent while all checks pass. The CPU time of a run includes the agent's idle cost.
+/// Measures the whole agent while all checks pass. The reported CPU time per check run includes the agent's idle CPU
+/// time.
 pub fn measure_script_checks(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
     let directory = tempfile::tempdir()?;
     let (plugin, (url, requests)) = (precompile(options, "script", directory.path())?, start_device());
@@ -70,12 +72,14 @@ pub fn measure_script_checks(options: &Options, kind: SystemKind) -> io::Result<
     ])
 }
 
-/// Serves [`PAGE`]. Returns its URL, and the number of requests so far.
+/// Starts a mock device that serves [`DEVICE_STATUS_JSON`]. Returns the page's URL and a counter of the requests
+/// served.
 fn start_device() -> (String, Arc<AtomicU32>) {
     let requests = Arc::new(AtomicU32::new(0));
     let counted = requests.clone();
-    let address = mock_server(move |mut stream| {
-        let response = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{PAGE}", PAGE.len());
+    let address = start_mock_server(move |mut stream| {
+        let response =
+            format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{DEVICE_STATUS_JSON}", DEVICE_STATUS_JSON.len());
         if stream.read(&mut [0; 4096]).and_then(|_| stream.write_all(response.as_bytes())).is_ok() {
             counted.fetch_add(1, Ordering::Relaxed);
         }

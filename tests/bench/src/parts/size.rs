@@ -1,4 +1,4 @@
-//! Measures the size of the aarch64 `edge` binary, which is not started.
+//! Measures the file size of the aarch64 `edge` binary without running it.
 
 use std::{fs, io};
 

@@ -59,8 +59,8 @@ fn with_memory_samples<T>(process: u32, act: impl FnOnce() -> T) -> (T, Vec<u64>
     })
 }
 
-/// Returns the growth in percent from the median of the first 20% of samples to that of the last 20%. Medians are used
-/// because writing a snapshot shifts individual samples by 25%.
+/// Returns the memory growth in percent, by comparing the median of the first 20% of samples with the median of the
+/// last 20%. Medians are used because writing a snapshot shifts individual samples by 25%.
 fn memory_growth_percent(samples: &[u64]) -> f64 {
     let fifth = samples.len() / 5;
     let median = |part: &[u64]| {
@@ -72,7 +72,7 @@ fn memory_growth_percent(samples: &[u64]) -> f64 {
     100.0 * (last - first) / first.max(1.0)
 }
 
-/// Runs the soak test. The first 10% is warm-up, and memory growth is measured from then to the end.
+/// Runs the soak test. The first 10% of its duration is a warm-up, and memory growth is measured over the remainder.
 pub fn soak(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
     let mut subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
     write_keys_for_reads(&mut subject)?;

@@ -22,12 +22,12 @@ pub const LAST_NOTIFIED_LINE: &str = "followers of one prefix, last told";
 
 /// The number of keys under the prefix. Each has a 100-byte value.
 const KEYS: usize = 10;
-/// The number of sequential writes that notify all subscribers. The median is reported.
+/// The number of sequential writes, each of which notifies all subscribers. The median notification time is reported.
 const WRITES: usize = 9;
 /// The maximum time to let the agent settle between writes.
-const WRITE_SETTLE_MAX: Duration = Duration::from_secs(1);
+const WRITE_SETTLE_DELAY_MAX: Duration = Duration::from_secs(1);
 /// The maximum time to let the agent settle before measuring memory.
-const MEMORY_SETTLE_MAX: Duration = Duration::from_secs(3);
+const MEMORY_SETTLE_DELAY_MAX: Duration = Duration::from_secs(3);
 
 /// Measures one set of subscribers on a fresh process.
 pub fn measure_subscribers(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
@@ -36,7 +36,7 @@ pub fn measure_subscribers(options: &Options, kind: SystemKind) -> io::Result<Ve
     for key in 0..KEYS {
         write_watched_key(&mut subject, key, 0)?;
     }
-    subject.wait_until_idle_within(WRITE_SETTLE_MAX)?;
+    subject.wait_until_idle_within(WRITE_SETTLE_DELAY_MAX)?;
     let before = subject.usage()?;
     let mut crowd = match kind {
         SystemKind::Lictor => WatcherPool::start_watchers(subject.api(), WatchMethod::Events, count, |_| {
@@ -46,14 +46,14 @@ pub fn measure_subscribers(options: &Options, kind: SystemKind) -> io::Result<Ve
             "/v1/kv/app/?recurse".to_owned()
         })?,
     };
-    subject.wait_until_idle_within(MEMORY_SETTLE_MAX)?;
+    subject.wait_until_idle_within(MEMORY_SETTLE_DELAY_MAX)?;
     let gathered = subject.usage()?;
     let mut times_ms = Vec::new();
     for number in 1..=WRITES {
         let begun = Instant::now();
         write_watched_key(&mut subject, number % KEYS, number)?;
         times_ms.push((crowd.wait_for_all_responses()? - begun).as_secs_f64() * 1e3);
-        subject.wait_until_idle_within(WRITE_SETTLE_MAX)?;
+        subject.wait_until_idle_within(WRITE_SETTLE_DELAY_MAX)?;
     }
     let cpu = (subject.usage()?.cpu - gathered.cpu).as_secs_f64() * 1e6 / (WRITES * count) as f64;
     let mut figures = memory_per_watcher(SUBSCRIBER_MEMORY_LINE, count, before, gathered).to_vec();

@@ -41,7 +41,7 @@ fn destination_path(folder: &Path, template: usize) -> PathBuf {
 }
 
 /// Returns the agent configuration for all templates.
-fn configuration(folder: &Path) -> String {
+fn template_agent_config(folder: &Path) -> String {
     let template = |template: usize| {
         let key = |place| format!("{{{{ key \\\"template/{template:04}/{place}\\\" }}}} ");
         let keys: String = (0..KEYS_PER_TEMPLATE).map(key).collect();
@@ -84,7 +84,7 @@ pub fn measure_templates(options: &Options, kind: SystemKind) -> io::Result<Vec<
     subject.wait_until_idle_within(MEMORY_SETTLE_MAX)?;
     let before = subject.usage()?;
 
-    subject.configure(options, &configuration(folder))?;
+    subject.configure(options, &template_agent_config(folder))?;
     let begun = tokio::time::Instant::now();
     wait_until(&subject, "the last file", || {
         fs::read_dir(folder).is_ok_and(|files| files.flatten().filter(is_installed_file).count() == TEMPLATES)
@@ -122,7 +122,7 @@ pub fn measure_templates(options: &Options, kind: SystemKind) -> io::Result<Vec<
     ])
 }
 
-/// Returns whether the entry is an installed file rather than a staged one.
+/// Returns whether the entry is a finished template output, rather than a staging file whose name starts with a dot.
 fn is_installed_file(entry: &fs::DirEntry) -> bool {
     !entry.file_name().to_string_lossy().starts_with('.')
 }

@@ -40,7 +40,7 @@ pub fn measure_tls_writes(options: &Options, kind: SystemKind) -> io::Result<Vec
 
 fn measure_leader_writes(options: &Options, cluster: &mut Cluster, line: &'static str) -> io::Result<Vec<Figure>> {
     let leader = cluster.leader()?;
-    let target = cluster.load_target_through(&cluster.servers[leader]);
+    let target = cluster.target_via_member(&cluster.servers[leader]);
     let written = run_http_load(LoadPlan::of(options, CLIENTS), &target, |turn, request| {
         encode_key_write(turn, KEYS_PER_CLIENT, request)
     })?;

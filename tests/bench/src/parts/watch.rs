@@ -24,7 +24,7 @@ pub const MANY_KEYS_WAKEUP_LINE: &str = "10 000 watchers of 10 000 keys, the one
 pub const DELETE_ALL_WAKEUP_LINE: &str = "10 000 watchers of 10 000 keys, last awake";
 
 const WATCHERS: usize = 10_000;
-/// The number of writes that wake all watchers. The slowest is reported.
+/// The number of writes that each wake all watchers. The longest wake-up time is reported.
 const WAKE_ALL_WRITES: u32 = 3;
 /// The maximum time to let the agent settle between writes.
 const WRITE_SETTLE_MAX: Duration = Duration::from_secs(1);
@@ -37,7 +37,8 @@ fn figure(line: &'static str, metric: Metric, value: f64) -> Figure {
     Figure { line, metric, value }
 }
 
-/// Runs both scenarios, each on a fresh process. The limit runs only the single-key scenario.
+/// Runs the single-key and the many-keys scenario, each on a fresh process. For `SystemKind::Limit`, runs only the
+/// single-key scenario.
 pub fn measure_watchers(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
     let mut figures = measure_watchers_of_one_key(options, kind)?;
     if kind != SystemKind::Limit {

@@ -1,7 +1,7 @@
 //! A check that uses the capability named in its config: `{"use": "serial", "with": "/dev/ttyS0"}`.
 //!
-//! With `"then": "hang"` or `"then": "spin"`, the check logs `holding` and never returns while it holds the resource.
-//! The component is also a notifier and a discoverer.
+//! With `"then": "hang"` or `"then": "spin"`, the check logs `holding`, keeps the resource open and never returns. The
+//! component is also a notifier and a discoverer.
 
 wit_bindgen::generate!({
     inline: "package test:devices; world all {
@@ -25,27 +25,27 @@ use lictor::plugin::{gateway, icmp, key_derivation, logging, serial, state, syst
 struct Devices;
 
 /// The check's output, and the resource that it opened.
-type Used = Result<(String, Box<dyn Any>), Failure>;
+type OutputAndResource = Result<(String, Box<dyn Any>), Failure>;
 
-fn text(bytes: &[u8]) -> String {
+fn lossy_string(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-fn failed(error: std::io::Error) -> Failure {
+fn io_error_to_failure(error: std::io::Error) -> Failure {
     Failure::Failed(error.to_string())
 }
 
-fn exchange(channel: Channel, timeout_ms: u32) -> Used {
+fn exchange_over_channel(channel: Channel, timeout_ms: u32) -> OutputAndResource {
     channel.write(b"hello", timeout_ms)?;
-    Ok((text(&channel.read(100, timeout_ms)?), Box::new(channel)))
+    Ok((lossy_string(&channel.read(100, timeout_ms)?), Box::new(channel)))
 }
 
-fn request(socket: udp::Socket, timeout_ms: u32) -> Used {
+fn exchange_over_udp(socket: udp::Socket, timeout_ms: u32) -> OutputAndResource {
     socket.send(b"hello")?;
-    Ok((text(&socket.receive(timeout_ms)?.payload), Box::new(socket)))
+    Ok((lossy_string(&socket.receive(timeout_ms)?.payload), Box::new(socket)))
 }
 
-fn ping(host: &str, count: u32, timeout_ms: u32) -> Used {
+fn ping(host: &str, count: u32, timeout_ms: u32) -> OutputAndResource {
     let target = icmp::open(host)?;
     for _ in 0..count {
         assert!(target.echo(56, timeout_ms)? > 0);
@@ -53,36 +53,40 @@ fn ping(host: &str, count: u32, timeout_ms: u32) -> Used {
     Ok((format!("reply from {}", target.address()), Box::new(target)))
 }
 
-fn use_capability(capability: &str, with: &str, timeout_ms: u32) -> Used {
-    let nothing = |output: String| -> Used { Ok((output, Box::new(()))) };
+fn use_capability(capability: &str, with: &str, timeout_ms: u32) -> OutputAndResource {
+    let nothing = |output: String| -> OutputAndResource { Ok((output, Box::new(()))) };
     match capability {
         "icmp" => ping(with, 2, timeout_ms),
         "icmp flood" => ping(with, 1000, timeout_ms),
         "serial" => {
             let settings = serial::Settings { baud: 19200, data_bits: 8, parity: serial::Parity::None, stop_bits: 2 };
-            exchange(serial::open(with, settings, timeout_ms)?, timeout_ms)
+            exchange_over_channel(serial::open(with, settings, timeout_ms)?, timeout_ms)
         }
-        "unix" => exchange(unix::connect(with, timeout_ms)?, timeout_ms),
-        "gateway" => exchange(gateway::connect(with, timeout_ms, timeout_ms)?, timeout_ms),
-        "pbkdf2" => nothing(text(&key_derivation::pbkdf2_sha256(b"password", b"salt", u32::MAX)?)),
-        "hash" => nothing(text(&key_derivation::hash_repeated(key_derivation::Algorithm::Md5, b"password", u32::MAX)?)),
-        "udp" => request(udp::connect(with)?, timeout_ms),
-        "multicast" => request(udp::multicast(with, "lo", false)?, timeout_ms),
-        "join" => request(udp::multicast(with, "lo", true)?, timeout_ms),
+        "unix" => exchange_over_channel(unix::connect(with, timeout_ms)?, timeout_ms),
+        "gateway" => exchange_over_channel(gateway::connect(with, timeout_ms, timeout_ms)?, timeout_ms),
+        "pbkdf2" => nothing(lossy_string(&key_derivation::pbkdf2_sha256(b"password", b"salt", u32::MAX)?)),
+        "hash" => nothing(lossy_string(&key_derivation::hash_repeated(
+            key_derivation::Algorithm::Md5,
+            b"password",
+            u32::MAX,
+        )?)),
+        "udp" => exchange_over_udp(udp::connect(with)?, timeout_ms),
+        "multicast" => exchange_over_udp(udp::multicast(with, "lo", false)?, timeout_ms),
+        "join" => exchange_over_udp(udp::multicast(with, "lo", true)?, timeout_ms),
         "tcp" => {
-            let (mut stream, mut greeting) = (TcpStream::connect(with).map_err(failed)?, [0; 7]);
-            stream.read_exact(&mut greeting).map_err(failed)?;
-            Ok((text(&greeting), Box::new(stream)))
+            let (mut stream, mut greeting) = (TcpStream::connect(with).map_err(io_error_to_failure)?, [0; 7]);
+            stream.read_exact(&mut greeting).map_err(io_error_to_failure)?;
+            Ok((lossy_string(&greeting), Box::new(stream)))
         }
         "file" => {
-            let (mut file, mut content) = (std::fs::File::open(with).map_err(failed)?, String::new());
-            file.read_to_string(&mut content).map_err(failed)?;
+            let (mut file, mut content) = (std::fs::File::open(with).map_err(io_error_to_failure)?, String::new());
+            file.read_to_string(&mut content).map_err(io_error_to_failure)?;
             Ok((content, Box::new(file)))
         }
         "state" => {
             let previous = state::get()?;
             state::set(with.as_bytes())?;
-            nothing(format!("previous={:?}", text(&previous)))
+            nothing(format!("previous={:?}", lossy_string(&previous)))
         }
         "count" => {
             let count = state::get()?.first().map_or(1, |count| count + 1);
@@ -116,8 +120,8 @@ impl check::Guest for Devices {
             Ok((output, held)) => (check::Status::Passing, output, Some(held)),
             Err(failure) => (check::Status::Critical, format!("{failure:?}"), None),
         };
-        // A test can make one run hang by providing this environment variable. Changing the config would not work,
-        // because the config selects the run's saved state.
+        // A test can make one run hang by passing this environment variable to the guest. The test cannot use the
+        // config for that, because a different config would select a different saved state for the run.
         let then = std::env::var("CARGO_PKG_NAME").map_or(field("then"), |_| "hang");
         if status == check::Status::Passing && !then.is_empty() {
             logging::log(logging::Level::Info, "holding");

@@ -21,7 +21,7 @@ pub fn attack(what: &str, with: &str) -> Result<String, String> {
             std::thread::sleep(std::time::Duration::from_secs(3600));
             Ok(String::new())
         }
-        "eat" => eat(),
+        "eat" => exhaust_memory(),
         "recurse" => Ok(recurse(1).to_string()),
         "panic" => panic!("told to panic: {with}"),
         "exit" => std::process::exit(3),
@@ -33,15 +33,15 @@ pub fn attack(what: &str, with: &str) -> Result<String, String> {
             (0..number(with)).for_each(|i| logging::log(logging::Level::Info, &format!("line {i}\nforged")));
             Ok(String::new())
         }
-        "alias" => alias(number(with)),
-        "tcp sockets" => tcp_sockets(number(with)),
-        "udp sockets" => udp_sockets(number(with)),
-        "names" => names(number(with)),
+        "alias" => log_large_message(number(with)),
+        "tcp sockets" => open_tcp_sockets(number(with)),
+        "udp sockets" => open_udp_sockets(number(with)),
+        "names" => resolve_name_repeatedly(number(with)),
         "connect" => connect(with),
         "listen" => TcpListener::bind(with).map(|_| String::new()).map_err(text),
-        "send" => send(with),
+        "send" => send_udp_datagram(with),
         "read" => std::fs::read_to_string(with).map_err(text),
-        "modify" => modify(with).map_err(text),
+        "modify" => attempt_directory_changes(with).map_err(text),
         "write" => std::fs::write(with, "here").map(|()| String::new()).map_err(text),
         "variable" => std::env::var(with).map_err(|error| error.to_string()),
         "variables" => Ok(std::env::vars().map(|(name, value)| format!("{name}={value} ")).collect()),
@@ -64,7 +64,7 @@ fn text(error: std::io::Error) -> String {
     error.to_string()
 }
 
-fn eat() -> Result<String, String> {
+fn exhaust_memory() -> Result<String, String> {
     let mut all = Vec::new();
     loop {
         all.push(black_box(vec![1_u8; 1 << 20]));
@@ -81,13 +81,13 @@ fn recurse(depth: u64) -> u64 {
 }
 
 /// Logs a message as large as the guest's memory. The host copies the message, which uses additional host memory.
-fn alias(bytes: usize) -> Result<String, String> {
+fn log_large_message(bytes: usize) -> Result<String, String> {
     let message = "m".repeat(bytes);
     logging::log(logging::Level::Info, &message);
     Ok(String::new())
 }
 
-fn tcp_sockets(count: usize) -> Result<String, String> {
+fn open_tcp_sockets(count: usize) -> Result<String, String> {
     let mut open = Vec::new();
     for i in 0..count {
         match wasip2::sockets::tcp_create_socket::create_tcp_socket(IpAddressFamily::Ipv4) {
@@ -98,7 +98,7 @@ fn tcp_sockets(count: usize) -> Result<String, String> {
     Ok(open.len().to_string())
 }
 
-fn udp_sockets(count: usize) -> Result<String, String> {
+fn open_udp_sockets(count: usize) -> Result<String, String> {
     let mut open = Vec::new();
     for i in 0..count {
         open.push(UdpSocket::bind("0.0.0.0:0").map_err(|error| format!("{i} open, then {error}"))?);
@@ -106,7 +106,7 @@ fn udp_sockets(count: usize) -> Result<String, String> {
     Ok(open.len().to_string())
 }
 
-fn names(count: usize) -> Result<String, String> {
+fn resolve_name_repeatedly(count: usize) -> Result<String, String> {
     for i in 0..count {
         ("many.example", 1).to_socket_addrs().map_err(|error| format!("{i} found, then {error}"))?;
     }
@@ -121,7 +121,7 @@ fn connect(to: &str) -> Result<String, String> {
     Ok(answer)
 }
 
-fn send(to: &str) -> Result<String, String> {
+fn send_udp_datagram(to: &str) -> Result<String, String> {
     let socket = UdpSocket::bind("0.0.0.0:0").map_err(text)?;
     socket.send_to(b"hello", to).map(|sent| sent.to_string()).map_err(text)
 }
@@ -156,8 +156,9 @@ fn get(url: &str) -> Result<String, String> {
     Ok(format!("{status} {read} {}", String::from_utf8_lossy(&start)))
 }
 
-/// Tries to modify a directory that contains `file` and the directory `empty`. Lists the operations that succeeded.
-fn modify(directory: &str) -> std::io::Result<String> {
+/// Tries to modify `directory`, which contains a file named `file` and a subdirectory named `empty`. Lists the
+/// operations that succeeded.
+fn attempt_directory_changes(directory: &str) -> std::io::Result<String> {
     use std::fs::{self, File};
     let [file, empty, new] = ["file", "empty", "new"].map(|name| format!("{directory}/{name}"));
     let opened = File::open(&file)?;

@@ -20,8 +20,9 @@ pub fn required_dns_config(case: &str) -> Option<&str> {
     case.lines().find_map(|line| line.strip_prefix("config "))
 }
 
-/// Returns the case with the recorded answers replaced by those of `world`.
-pub fn with_actual_answers(case: &str, world: &mut impl DnsTarget) -> String {
+/// Runs a case against `world`, and returns the text of the case with the recorded answers replaced by the actual
+/// answers.
+pub fn replay_and_record_answers(case: &str, world: &mut impl DnsTarget) -> String {
     let mut out = String::new();
     for line in case.lines().filter(|line| !line.starts_with("  ")) {
         writeln!(out, "{line}").expect("a String takes all that is written");

@@ -127,8 +127,8 @@ fn expected_headers(step: &Value) -> BTreeMap<String, String> {
     headers
 }
 
-/// Compares JSON values. `"*"` matches anything, `${names}` expand to captured values, and fields whose name ends in
-/// `?` are optional.
+/// Compares JSON values. In `expected`, `"*"` matches anything, `${name}` expands to a captured value, and a field is
+/// optional if its name ends in `?`.
 fn matches(expected: &Value, got: &Value, kept: &Captures) -> bool {
     match (expected, got) {
         (Value::String(any), _) if any == "*" => true,

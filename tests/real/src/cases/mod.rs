@@ -1,7 +1,7 @@
 //! Replays the recorded cases under `tests/cases`.
 //!
-//! This module implements the formats (see each directory's README) and the comparison rules. It is independent of the
-//! target, which may be a process behind sockets or the in-process API.
+//! This module implements the case formats (see each directory's README) and the comparison rules. It is independent of
+//! the system under test, which may be a process reached over sockets or the in-process API.
 
 pub mod dns;
 pub mod http;
@@ -14,7 +14,7 @@ use std::task::{Context, Poll, Waker};
 /// Returns the case files of one kind, sorted by name.
 ///
 /// # Panics
-/// If there are no case files, so that a moved directory cannot make a test pass without running any case.
+/// If there are no case files. Without this panic, a test would pass without running any case if the cases were moved.
 pub fn case_files(kind: &str, extension: &str) -> Vec<PathBuf> {
     let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../cases").join(kind);
     let entries = fs::read_dir(&folder).expect("the cases are there");
@@ -25,7 +25,7 @@ pub fn case_files(kind: &str, extension: &str) -> Vec<PathBuf> {
     files
 }
 
-/// Polls a future once and returns its output. For futures that block the thread instead of yielding.
+/// Polls a future once and returns its output. Use this for futures that block the thread instead of yielding.
 ///
 /// # Panics
 /// If the future is pending.

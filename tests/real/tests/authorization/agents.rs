@@ -19,7 +19,7 @@ fn start_client(directory: &Path, root: &Api, flags: &[&str]) -> Agent {
 }
 
 #[test]
-fn the_agent_token_deregisters_a_service_whose_token_is_gone() {
+fn the_agent_token_is_used_to_deregister_a_service_whose_token_was_deleted() {
     let (directory, (_server, root)) = (tempfile::tempdir().unwrap(), start_default_deny_server(Binary::Lictor, &[]));
     let client = start_client(directory.path(), &root, &[]);
     let web = root.create_token_with_policy("web", r#"service "web" { policy = "write" }"#);
@@ -40,7 +40,7 @@ fn the_agent_token_deregisters_a_service_whose_token_is_gone() {
 }
 
 #[test]
-fn a_client_agents_cache_obeys_the_acl_down_policy_while_servers_are_down() {
+fn a_client_agent_obeys_the_acl_down_policy_while_servers_are_down() {
     for (policy, serves_cached) in [("deny", false), ("extend-cache", true)] {
         let (directory, (server, root)) =
             (tempfile::tempdir().unwrap(), start_default_deny_server(Binary::Lictor, &[]));

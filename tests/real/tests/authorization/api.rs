@@ -21,7 +21,8 @@ pub fn root_token_flag() -> String {
     format!(r#"-hcl=acl {{ tokens {{ master = "{ROOT_TOKEN}" agent = "{ROOT_TOKEN}" }} }}"#)
 }
 
-/// Starts a development server named `agent` with default deny. Also returns its API with the management token.
+/// Starts a development server named `agent` with default deny. Returns the agent, and an `Api` that uses the
+/// management token.
 pub fn start_default_deny_server(binary: Binary, flags: &[&str]) -> (Agent, Api) {
     let base = ["-dev", "-node=agent", "-log-level=info", r#"-hcl=primary_datacenter = "dc1" ports { grpc = -1 }"#];
     let mut agent = Agent::start(binary, &[&base[..], &[&default_deny_flag(""), &root_token_flag()], flags].concat());
@@ -45,7 +46,7 @@ pub fn json_str_or_empty(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
-/// The API of one agent with one token. A request is written as `METHOD path [body]`, without `/v1/`.
+/// A client that calls one agent's API with one token. A request is written as `METHOD path [body]`, without `/v1/`.
 #[derive(Clone)]
 pub struct Api {
     pub address: Ipv4Addr,

@@ -1,4 +1,5 @@
-//! Generates (policy, state, request) cases from a seed, and sets the cases up on an agent.
+//! Generates test cases from a seed, and sets them up on an agent. Each case consists of a policy, an initial state and
+//! a request.
 //!
 //! Every record of the state carries a unique number, its marker, so that the record can be found in any response.
 
@@ -34,7 +35,7 @@ pub enum ApiFamily {
     Other,
 }
 
-/// A unique number embedded in a record, and the ACL resource that protects the record from being read.
+/// A unique number embedded in a record, and the ACL resource that controls read access to the record.
 pub struct Marker {
     pub number: String,
     pub kind: &'static str,
@@ -122,7 +123,8 @@ impl Case {
 
     fn random_check(&mut self, node: &str) -> Value {
         let (id, service) = (self.pick(CHECK_IDS), self.pick(&["", "s1", "s2", "s3"]));
-        // In a transaction, Consul 1.8.7 authorizes only by `ServiceName`, and treats a missing `ServiceName` as "".
+        // Always set `ServiceName`. In a transaction, Consul 1.8.7 authorizes a check only by this field, and treats a
+        // missing value as "".
         json!({"Node": node, "CheckID": self.pick(&[id, id, ""]), "Name": id, "ServiceID": service,
             "ServiceName": self.pick(SERVICES), "Status": "critical"})
     }

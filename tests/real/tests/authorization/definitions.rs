@@ -1,4 +1,5 @@
-//! A token for one service cannot make the agent use the agent's own token, grants or local ports.
+//! A token for one service must not give access to the agent's own token, to the capabilities granted to plugins, or to
+//! local ports.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -10,7 +11,7 @@ use real::guests::{guest_component, write_file};
 use real::http::Connection;
 use real::plugins::built_component_path;
 use real::pool::poll_until;
-use real::servers::mock_server;
+use real::servers::start_mock_server;
 use serde_json::{Value, json};
 
 use super::api::{
@@ -23,14 +24,14 @@ const WRITE_WEB_RULES: &str = r#"service "web" { policy = "write" } service "web
 fn start_fixed_response_server(status: &str, headers: &str, body: &str) -> SocketAddr {
     let response =
         format!("HTTP/1.1 {status}\r\n{headers}Content-Length: {}\r\nConnection: close\r\n\r\n{body}", body.len());
-    mock_server(move |mut stream| {
+    start_mock_server(move |mut stream| {
         BufReader::new(&stream).lines().map_while(Result::ok).find(String::is_empty);
         let _ = stream.write_all(response.as_bytes());
     })
 }
 
 /// Registers `web` with a check, and returns the check's first output.
-fn first_check_output(caller: &Api, id: &str, mut check: Value) -> String {
+fn register_and_await_check_output(caller: &Api, id: &str, mut check: Value) -> String {
     (check["CheckID"], check["Interval"]) = (id.into(), "1s".into());
     caller.call_ok(&format!("PUT agent/service/register {}", json!({"Name": "web", "Check": check})));
     poll_until(AGENT_TIMEOUT, id, || {
@@ -49,7 +50,7 @@ fn start(directory: &std::path::Path, config: &str) -> (Agent, Api) {
 }
 
 #[test]
-fn a_check_never_gets_the_default_token() {
+fn a_check_never_gets_the_default_token_if_registered_with_a_service_token() {
     let directory = tempfile::tempdir().unwrap();
     let config = format!(
         r#"plugin "http-json" {{ path = {:?} usable_by = ["api"] limits {{ cpu = "2s" }}
@@ -67,15 +68,15 @@ fn a_check_never_gets_the_default_token() {
     let redirect = format!("http://{}/", start_fixed_response_server("302 Found", &format!("Location: {url}\r\n"), ""));
     let forged = json!({"HTTP": url, "Header": {"X-Lictor-Origin": ["file"], "X-Consul-Token": [""]}});
     for (id, check) in [("direct", json!({"HTTP": url})), ("redirect", json!({"HTTP": redirect})), ("forged", forged)] {
-        let output = first_check_output(&web, id, check);
+        let output = register_and_await_check_output(&web, id, check);
         assert!(output.contains("403 Forbidden"), "{output}");
     }
     let (tx, head) = std::sync::mpsc::channel();
-    let proxy = mock_server(move |stream| {
+    let proxy = start_mock_server(move |stream| {
         let lines = BufReader::new(&stream).lines().map_while(Result::ok);
         let _ = tx.send(lines.take_while(|line| !line.is_empty()).collect::<Vec<_>>());
     });
-    first_check_output(
+    register_and_await_check_output(
         &web,
         "proxy",
         json!({"HTTP": format!("http://{proxy}/"), "Header": {"Connection": ["X-Lictor-Origin"]}}),
@@ -83,10 +84,10 @@ fn a_check_never_gets_the_default_token() {
     let marks: Vec<_> = head.recv().unwrap().into_iter().filter(|line| line.contains("X-Lictor-Origin")).collect();
     assert_eq!(marks, ["X-Lictor-Origin: api"]);
     let own_token = json!({"HTTP": url, "Header": {"X-Consul-Token": [reader.secret]}});
-    assert!(first_check_output(&web, "token", own_token).ends_with("Output: 4711"));
+    assert!(register_and_await_check_output(&web, "token", own_token).ends_with("Output: 4711"));
 
     agent.wait_for_line("activated a plugin version");
-    let output = first_check_output(
+    let output = register_and_await_check_output(
         &web,
         "plugin",
         json!({"Plugin": "http-json", "Config": {"url": "http://localhost:8500/v1/kv/pin"}}),
@@ -122,7 +123,7 @@ fn a_plugin_with_grants_is_usable_only_by_the_listed_services() {
     assert_eq!(root.call_ok("GET agent/services"), json!({}));
 
     reload(directory.path(), &root, &config(r#"usable_by = ["service:web"]"#));
-    assert_eq!(first_check_output(&web, "query", json!({"Plugin": "db"})), "ok");
+    assert_eq!(register_and_await_check_output(&web, "query", json!({"Plugin": "db"})), "ok");
 
     reload(directory.path(), &root, &config("usable_by = []"));
     eventually("a denied run", || {
@@ -152,7 +153,7 @@ fn a_sidecar_cannot_expose_the_local_port_of_another_service_or_the_agent() {
     let peek = json!({"Name": "web", "Check": {"HTTP": format!("http://{db}/"), "Interval": "1s"}});
     assert_eq!(web.status(&format!("PUT agent/service/register {peek}")), 403);
     let redirect = start_fixed_response_server("302 Found", &format!("Location: http://{db}/\r\n"), "");
-    let check = first_check_output(&web, "peek", json!({"HTTP": format!("http://{redirect}/")}));
+    let check = register_and_await_check_output(&web, "peek", json!({"HTTP": format!("http://{redirect}/")}));
     assert!(check.contains("another service of the mesh"), "{check}");
 
     let path = |(listener, local): (u16, u16)| json!({"Path": "/", "ListenerPort": listener, "LocalPathPort": local});
@@ -175,7 +176,7 @@ fn a_sidecar_cannot_expose_the_local_port_of_another_service_or_the_agent() {
 }
 
 #[test]
-fn a_proxy_cannot_claim_a_port_used_by_another_services_check() {
+fn a_proxy_cannot_claim_a_port_that_is_checked_by_another_service() {
     let directory = tempfile::tempdir().unwrap();
     let (_agent, root) = start(directory.path(), "connect { sidecars = true }");
     let (web, shop) = (
@@ -183,7 +184,7 @@ fn a_proxy_cannot_claim_a_port_used_by_another_services_check() {
         root.create_token_with_policy("shop", &WRITE_WEB_RULES.replace("web", "shop")),
     );
     let app = start_fixed_response_server("200 OK", "", "app");
-    assert!(first_check_output(&web, "app", json!({"HTTP": format!("http://{app}/")})).contains("200 OK"));
+    assert!(register_and_await_check_output(&web, "app", json!({"HTTP": format!("http://{app}/")})).contains("200 OK"));
 
     let upstream = json!({"DestinationName": "db", "LocalBindPort": app.port()});
     for proxy in [json!({"LocalServicePort": app.port()}), json!({"Upstreams": [upstream]})] {
@@ -195,10 +196,10 @@ fn a_proxy_cannot_claim_a_port_used_by_another_services_check() {
     web.call_ok(&format!("PUT agent/service/register {own}"));
 }
 
-/// Version 0.7 did not store the origin of a registration. The agent treats such a registration as if its token lacked
-/// `agent:write`.
+/// Version 0.7 did not store the origin of a registration. The agent treats a registration without a stored origin as
+/// if its token lacked `agent:write`.
 #[test]
-fn a_check_reloaded_from_disk_runs_only_if_its_token_may_use_the_plugin() {
+fn a_persisted_check_runs_after_a_restart_only_if_its_token_may_use_the_plugin() {
     let directory = tempfile::tempdir().unwrap();
     let file = write_file(directory.path(), "trivial.wasm", &guest_component("trivial"));
     let address = unique_address();

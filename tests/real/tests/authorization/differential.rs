@@ -31,8 +31,8 @@ fn lictor_allows_nothing_that_consul_denies() {
         let (_, caller, request) = lictor.prepare(&case);
         let ours = caller.call(&request);
         let (root, caller, request) = consul.prepare(&case);
-        // Consul 1.8.7 matches service rules against service IDs at `catalog/node`, and against service names at
-        // `catalog/node-services`.
+        // Send the request to Consul's `catalog/node-services` endpoint instead, which matches service rules against
+        // service names. In Consul 1.8.7, `catalog/node` matches the rules against service IDs.
         let request = request.replace("catalog/node/", "catalog/node-services/");
         let theirs = caller.call(&request);
         // If Consul omits a record even for a management token, the omission is not caused by ACLs.

@@ -22,8 +22,8 @@ impl StoppedServer {
         stopped
     }
 
-    /// Returns the state that version 0.6 leaves if ACLs are enabled after data was written: a raised feature level, no
-    /// token and no marker file.
+    /// Returns a stopped server with a raised feature level, no token and no ACL upgrade marker file. Version 0.6
+    /// leaves a server in this state if ACLs are enabled after data was written.
     fn with_unenforced_acls() -> StoppedServer {
         StoppedServer::with_data().with_raised_feature_level().without_acl_upgrade_marker()
     }
@@ -49,7 +49,7 @@ impl StoppedServer {
 }
 
 #[test]
-fn enabling_acls_enforces_them_at_once() {
+fn acls_are_enforced_as_soon_as_they_are_enabled() {
     for stopped in [
         StoppedServer::with_data().with_raised_feature_level(),
         StoppedServer::with_data().without_acl_upgrade_marker(),
@@ -72,7 +72,7 @@ fn the_configured_management_token_is_installed_and_not_returned_by_bootstrap() 
 }
 
 #[test]
-fn a_datacenter_with_unenforced_acls_logs_an_error_until_acl_bootstrap() {
+fn a_server_with_unenforced_acls_from_version_0_6_logs_an_error_until_acls_are_bootstrapped() {
     let stopped = StoppedServer::with_unenforced_acls();
     for _ in 0..2 {
         let (mut agent, anonymous) = stopped.start(&[&default_deny_flag("")]);

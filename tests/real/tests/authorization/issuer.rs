@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use real::servers::mock_server;
+use real::servers::start_mock_server;
 use ring::rand::SystemRandom;
 use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING as P256, EcdsaKeyPair, KeyPair};
 use rustls::pki_types::PrivatePkcs8KeyDer;
@@ -74,9 +74,10 @@ impl Provider {
             Arc::new(config.with_single_cert(vec![issued.cert.der().clone()], key.into()).expect("a key pair"));
         let exchanges = Arc::new(Mutex::new(Exchanges::default()));
         let shared = Arc::clone(&exchanges);
-        let address = mock_server(move |stream| {
+        let address = start_mock_server(move |stream| {
             let session = ServerConnection::new(Arc::clone(&config)).expect("a TLS session");
-            // The agent closes the connection if it rejects the certificate or the size of the response.
+            // Ignore errors, because the agent closes the connection if it rejects the certificate or the size of the
+            // response.
             let _ = match scheme {
                 "https" => respond(StreamOwned::new(session, stream), &shared),
                 _ => respond(stream, &shared),

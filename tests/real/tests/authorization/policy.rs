@@ -3,15 +3,15 @@
 use rand::RngExt;
 use rand::rngs::StdRng;
 
-/// The service names of the generated cases. There are few, so that rules, records and requests collide. Some names
-/// differ only in letter case.
+/// The service names of the generated cases. The list is short, so that rules, records and requests often use the same
+/// name. Some names differ only in letter case.
 pub const SERVICES: &[&str] = &["web", "web", "db", "db", "DB", "web-sidecar-proxy"];
 pub const NODES: &[&str] = &["n1", "n1", "n2", "n2", "N2", "n3"];
 pub const KEYS: &[&str] = &["a", "a/x", "a/y/z", "b/x", "b/y"];
 pub const KEY_PREFIXES: &[&str] = &["", "a", "a/", "a/y/", "b/"];
 
-/// The access levels of a rule, in order of precedence among rules for the same name.
-const GRANTS: [&str; 3] = ["read", "write", "deny"];
+/// The access levels of a rule, from lowest to highest precedence among rules for the same name.
+const ACCESS_LEVELS: [&str; 3] = ["read", "write", "deny"];
 
 pub fn pick<T: Copy>(random: &mut StdRng, items: &[T]) -> T {
     items[random.random_range(..items.len())]
@@ -62,7 +62,7 @@ impl Policy {
         let keyword = if random.random_bool(0.15) { keyword.to_uppercase() } else { keyword };
         let mut fields = format!("policy = {:?}", rule.grant);
         if rule.kind == "service" {
-            let grant = pick(random, &GRANTS);
+            let grant = pick(random, &ACCESS_LEVELS);
             fields += &format!(" intentions = {grant:?}");
             self.rules.push(Rule { kind: "intention", grant, ..rule });
         }
@@ -77,8 +77,9 @@ impl Policy {
             rule.kind == kind
                 && if rule.is_prefix { fold(name).starts_with(&fold(rule.name)) } else { fold(name) == fold(rule.name) }
         };
-        let rank =
-            |rule: &&Rule| (!rule.is_prefix, rule.name.len(), GRANTS.iter().position(|grant| *grant == rule.grant));
+        let rank = |rule: &&Rule| {
+            (!rule.is_prefix, rule.name.len(), ACCESS_LEVELS.iter().position(|grant| *grant == rule.grant))
+        };
         let closest = self.rules.iter().filter(matches).max_by_key(rank);
         closest.map_or(default_allow, |rule| rule.grant == "write" || rule.grant == access)
     }

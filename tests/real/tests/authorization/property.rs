@@ -1,6 +1,6 @@
 //! A request changes only records that its token may write, and returns only records that its token may read.
 //!
-//! The test compares the agent's records before and after each request. It knows nothing of what a request does.
+//! The test compares the agent's records before and after each request. It does not model the effect of any request.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,8 +20,8 @@ struct Record {
     content: Value,
 }
 
-/// Returns every record by identity. The agent's own node is read from the agent, because the node's catalog entry is
-/// updated asynchronously.
+/// Returns all records, keyed by table, node and ID. The services and checks of the agent's own node come from the
+/// agent API, because the catalog's copy of them is updated asynchronously.
 fn read_all_records(root: &Api) -> BTreeMap<String, Record> {
     let mut records = BTreeMap::new();
     let mut add = |table: &str, items: Vec<Value>, id: &str, (kind, name): (&'static str, &str), node: Option<&str>| {
@@ -82,7 +82,7 @@ fn describe_forbidden_read(case: &Case, response: &Response) -> Option<String> {
 }
 
 #[test]
-fn requests_change_and_return_only_what_the_token_allows() {
+fn a_request_can_read_and_modify_only_the_records_that_its_token_allows() {
     let (subject, seeds) = (AgentPair::start(Binary::Lictor), seeds(1_000));
     let (mut violations, mut writes, mut reads) = (BTreeMap::new(), 0, 0);
     for case in seeds.clone().map(Case::new) {

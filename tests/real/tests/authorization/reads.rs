@@ -1,4 +1,4 @@
-//! ACL filtering precedes other filtering, and watchers see a change of their permissions.
+//! ACL filtering is applied before any other filtering, and watchers are updated when their permissions change.
 
 use std::{fs, thread};
 

@@ -1,4 +1,4 @@
-//! A write is authorized against everything it changes, and before its body is read.
+//! A write is authorized against everything that it changes. Its token is checked before the request body is read.
 
 use real::agent::Binary;
 use real::http::Connection;
@@ -133,7 +133,8 @@ fn a_large_body_is_read_only_after_its_token_is_checked() {
         "that datacenter must authorize it first"
     );
 
-    // The agent must read these bodies before it can authorize the requests, so the uploads share a memory budget.
+    // The agent must read these bodies before it can authorize the requests, so it limits the anonymous uploads with a
+    // shared memory budget.
     let uploads: Vec<_> = (0..9).map(|_| send_upload_head(&anonymous, "catalog/register", 1 << 20)).collect();
     assert_eq!((uploads[7].0, uploads[8].0), (100, 429));
     assert_eq!(send_upload_head(&root, "catalog/register", 1 << 20).0, 100);

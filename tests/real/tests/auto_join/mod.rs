@@ -58,7 +58,7 @@ impl Drop for ApiServer {
 }
 
 #[test]
-fn an_agent_joins_the_pods_that_it_lists_with_a_kubeconfig() {
+fn an_agent_uses_a_kubeconfig_to_list_pods_and_joins_them() {
     let directory = tempfile::tempdir().unwrap();
     let mut server = Agent::start(Binary::Lictor, &["-dev", "-node=server"]);
     server.wait_for_leadership();
@@ -109,7 +109,7 @@ fn an_agent_joins_the_pods_that_it_lists_with_a_kubeconfig() {
 }
 
 #[test]
-fn the_warning_for_an_unsupported_provider_shows_the_provider_name_but_no_credentials() {
+fn the_unsupported_provider_warning_contains_the_provider_name_but_no_credentials() {
     let directory = tempfile::tempdir().unwrap();
     let config = r#"data_dir = "data" bind_addr = "127.0.0.1"
         retry_join = ["provider=aws secret_access_key=hunter2", "provider=mdns servce=a"]

@@ -1,4 +1,5 @@
-//! Joins that need hosts of their own: multicast, a pod's service account, and a wildcard bind address. Needs root.
+//! Join tests that need separate network namespaces, because they use multicast, a pod's service account or a wildcard
+//! bind address. They require root.
 
 use std::fs;
 use std::path::Path;
@@ -40,7 +41,7 @@ fn an_agent_retries_joining_until_a_server_is_announced_over_mdns() {
 }
 
 #[test]
-fn a_server_announces_itself_beside_another_responder_on_an_interface_that_gets_its_address_later() {
+fn a_server_announces_itself_on_a_shared_mdns_port_once_its_interface_gets_an_address() {
     let (network, directory) = (Network::with_hosts(2), tempfile::tempdir().unwrap());
     let host = network.host(1);
     let ip = |words: &str| assert!(host.command(Path::new("ip")).args(words.split(' ')).status().unwrap().success());

@@ -19,7 +19,7 @@ const SERVERS: [&str; 3] = ["s1", "s2", "s3"];
 const UPSTREAM_PORT: u16 = 9191;
 
 #[test]
-fn a_hub_is_rebuilt_from_its_backup_and_everything_reconnects() {
+fn all_agents_reconnect_after_a_hub_is_rebuilt_from_its_backup() {
     let mut lab = Lab::new();
     let hub = start_hub(&mut lab);
     let root = &hub[0];
@@ -68,7 +68,8 @@ fn a_hub_is_rebuilt_from_its_backup_and_everything_reconnects() {
             root.call(&format!("GET catalog/node/{name}")).text().contains(json_str_or_empty(&id))
         });
     }
-    // The invited servers still have a certificate of the replaced CA on disk.
+    // Test a restart too. Some servers joined by invitation, and their disks still hold a certificate from the replaced
+    // CA.
     SERVERS.iter().for_each(|name| lab.kill(name));
     SERVERS.iter().for_each(|name| {
         _ = lab.start(
@@ -87,7 +88,7 @@ fn a_hub_is_rebuilt_from_its_backup_and_everything_reconnects() {
 }
 
 #[test]
-fn clients_of_both_the_old_and_the_new_ca_renew_their_certificates_after_a_restore() {
+fn client_certificates_from_both_the_restored_ca_and_the_replaced_ca_are_renewed_after_a_restore() {
     let (mut lab, flags) = (Lab::new(), [VERIFY_TLS_FLAG, r#"-hcl=certificate_lifetime = "1m""#]);
     let server = lab.bootstrap("server", &flags);
     let [old, _] = ["old", "revoked"].map(|name| lab.start(name, &[&create_invitation_flag(&lab, &server, "invite")]));
@@ -152,7 +153,7 @@ fn the_bootstrap_token_survives_the_restore_of_a_backup_made_without_acls() {
     assert_eq!(["GET kv/k", "PUT acl/bootstrap"].map(|line| anonymous.status(line)), [403, 403]);
 }
 
-/// Polls until `holds` is true, allowing for the backoff of an agent that has lost its servers.
+/// Polls until `holds` returns true. The timeout allows for the backoff of an agent that has lost its servers.
 fn wait_for_reconnection(what: &str, mut holds: impl FnMut() -> bool) {
     poll_until(3 * AGENT_TIMEOUT, what, || holds().then_some(()));
 }
@@ -190,7 +191,7 @@ fn publish_plugin(lab: &Lab, root: &Api) -> String {
 
 /// Registers the service `db`, which greets its callers, and the service `web` with an upstream for `db`.
 fn register_services(client: &Api) {
-    let db = real::servers::mock_server(|mut stream| _ = stream.write_all(b"db"));
+    let db = real::servers::start_mock_server(|mut stream| _ = stream.write_all(b"db"));
     let address = client.address.to_string();
     let upstream = json!({"DestinationName": "db", "LocalBindAddress": address, "LocalBindPort": UPSTREAM_PORT});
     for (name, proxy) in

@@ -1,5 +1,5 @@
-//! `import-consul` with a cluster whose records were deleted, renamed or recreated. `import_consul.rs` compares the
-//! ordinary records.
+//! Tests `import-consul` with a cluster whose records were deleted, renamed or recreated. `import_consul.rs` covers the
+//! import of ordinary records.
 
 use real::agent::Binary;
 use serde_json::json;

@@ -1,4 +1,5 @@
-//! Backups: large transfers, disaster recovery, archives of earlier versions and of Consul, and the schedule.
+//! Backup tests: large transfers, disaster recovery, archives written by earlier versions or by Consul, and scheduled
+//! backups.
 
 mod disaster;
 mod import;

@@ -33,7 +33,7 @@ fn backup_rotation_deletes_only_the_files_of_its_own_cluster() {
 }
 
 #[test]
-fn backups_recover_from_a_failed_command_or_a_damaged_archive() {
+fn backups_resume_after_a_command_fails_or_an_archive_is_damaged() {
     let mut lab = Lab::new();
     let block =
         format!(r#"-hcl=backup {{ interval = "1s" command = "cp $LICTOR_BACKUP_FILE {}/" }}"#, lab.path("remote"));

@@ -1,4 +1,4 @@
-//! Archives of any size and age are restored whole or not at all, through any agent.
+//! A restore is all-or-nothing. It works through any agent, and for archives of any size and age.
 
 use std::fs;
 
@@ -11,7 +11,7 @@ use crate::authorization::api::{Api, ROOT_TOKEN, default_deny_flag, eventually, 
 const VALUE_BYTES: usize = 500_000;
 
 #[test]
-fn a_large_snapshot_of_another_datacenter_can_be_saved_and_restored_via_a_client_agent() {
+fn a_client_agent_can_save_and_restore_a_large_snapshot_of_another_datacenter() {
     let mut lab = Lab::new();
     let hub = lab.bootstrap("hub", &[]);
     let site =
@@ -86,7 +86,8 @@ fn a_snapshot_response_has_a_content_length_even_if_no_temp_file_can_be_created(
     let mut lab = Lab::new();
     let server = lab.bootstrap("server", &[]);
     write_large_keys(&server, 4);
-    // The server's open files keep working after the rename, but the spool file cannot be created.
+    // Rename the data directory, so that the server cannot create a temporary file for the snapshot. Files that are
+    // already open keep working.
     fs::rename(lab.path("server"), lab.path("moved")).unwrap();
     let saved = server.call("GET snapshot");
     fs::rename(lab.path("moved"), lab.path("server")).unwrap();
@@ -96,7 +97,7 @@ fn a_snapshot_response_has_a_content_length_even_if_no_temp_file_can_be_created(
 }
 
 #[test]
-fn a_blocked_endpoint_also_blocks_large_uploads() {
+fn a_large_upload_to_a_blocked_endpoint_is_rejected() {
     let mut lab = Lab::new();
     let server = lab.bootstrap("server", &[r#"-hcl=http_config { block_endpoints = ["/v1/snapshot"] }"#]);
     assert_eq!(begin_upload(&server, 1 << 30).read_response().unwrap().status, 403);
@@ -112,7 +113,7 @@ fn an_archive_from_version_0_6_is_fully_restored_on_a_new_server() {
 
     assert_eq!(restored.status, 200, "{}", restored.text());
     let mut expected: Value = serde_json::from_str(include_str!("../../../cases/data/backup-0.6.json")).unwrap();
-    // Unlike Consul, 0.6 repeated a session's `NodeChecks` in the deprecated field `Checks`.
+    // Unlike Consul, lictor 0.6 copied a session's `NodeChecks` into the deprecated field `Checks`.
     let session = expected["session/list"][0].as_object_mut().unwrap();
     assert_eq!(session.remove("Checks").as_ref(), session.get("NodeChecks"));
     for (path, expected) in expected.as_object().unwrap() {

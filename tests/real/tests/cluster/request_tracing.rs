@@ -13,7 +13,7 @@ const DEBUG_LOG_FLAG: &str = "-log-level=debug";
 const SECRET: &str = "5ec2e700-1111-4222-8333-444455556666";
 
 #[test]
-fn one_request_id_links_the_logs_from_a_client_agent_to_the_leader() {
+fn a_request_is_logged_with_the_same_id_from_the_client_agent_to_the_leader() {
     let directory = tempfile::tempdir().unwrap();
     let root = directory.path();
     // The second server stays a non-voter, so the leader cannot change.
@@ -95,7 +95,7 @@ fn wait_for_logged_steps(agent: &mut Agent, id: &str, steps: &[&str]) {
 }
 
 #[test]
-fn at_the_debug_level_each_run_of_a_failing_check_logs_its_check_and_run() {
+fn the_debug_log_line_for_a_failed_check_includes_the_check_id_and_the_run_id() {
     let mut agent = Agent::start(Binary::Lictor, &["-dev", DEBUG_LOG_FLAG]);
     agent.wait_for_leadership();
     let check = format!(r#"{{"Name": "page", "HTTP": "http://{}:8500/v1/missing", "Interval": "1s"}}"#, agent.address);

@@ -56,7 +56,7 @@ fn appending_a_policy_to_a_token_keeps_its_existing_policies_and_roles() {
 }
 
 #[test]
-fn the_read_only_policy_reads_everything_and_cannot_be_changed() {
+fn the_read_only_policy_allows_all_reads_and_its_rules_cannot_be_changed() {
     let shell = shell_with_bootstrapped_acls();
     shell.run_ok("kv put a b");
     shell.assert_prints("acl policy read -id=0000", "global-management");

@@ -26,7 +26,7 @@ fn imported_keys_can_be_found_in_a_snapshot() {
 }
 
 #[test]
-fn services_export_adds_to_the_exported_services_config_entry() {
+fn exporting_a_service_adds_it_to_the_exported_services_config_entry() {
     let shell = Shell::with_agent("");
     for flags in ["web -consumer-peers=east", "db -consumer-peers=east", "web -consumer-peers=east,west"] {
         shell.run_ok(&format!("services export -name={flags}"));

@@ -52,7 +52,7 @@ fn an_unknown_command_or_flag_is_reported_with_the_closest_spelling() {
 }
 
 #[test]
-fn a_rejected_read_prints_the_servers_reason() {
+fn the_cli_prints_the_server_error_when_a_read_is_rejected() {
     let mut shell = Shell::with_agent(r#"acl { enabled = true default_policy = "deny" }"#);
     shell.token = "unknown".to_owned();
     for command in ["kv get a", "kv get -recurse a", "kv get -keys a", "kv export a"] {
@@ -61,7 +61,7 @@ fn a_rejected_read_prints_the_servers_reason() {
 }
 
 #[test]
-fn a_secret_in_a_field_that_cannot_use_it_causes_a_warning() {
+fn a_secret_reference_in_an_unsupported_field_causes_a_warning() {
     let shell = Shell::without_agent();
     shell.write("base.hcl", "data_dir = \"data\"\nbind_addr = \"127.0.0.1\"\nsecret \"host\" { file = \"/dev/null\" }");
     for field in ["tcp", "udp", "grpc", "h2ping", "http"] {
@@ -83,8 +83,9 @@ fn validate(shell: &Shell, file: &str) -> (bool, String) {
     (output.status.success(), String::from_utf8_lossy(&output.stderr).into_owned())
 }
 
-/// The path of a valid key in each block. `[]` marks a block that JSON puts in a list, and `kind=` a config entry's kind.
-const KEYS_IN_BLOCKS: &str = "\
+/// One valid key from each configuration block, written as a dotted path. The suffix `[]` marks a block that is written
+/// as a list in JSON. A `kind=` segment sets the kind of a config entry.
+const SAMPLE_KEY_PER_BLOCK: &str = "\
     acl.enabled acl.tokens.agent addresses.https audit.enabled audit.sink.a.rotate_bytes auto_config.enabled \
     auto_encrypt.allow_tls autopilot.min_quorum backup.retain cache.entry_fetch_rate config_entries.bootstrap \
     connect.enabled connect.ca_config.LeafCertTTL containers.socket dns_config.node_ttl dns_config.soa.expire \
@@ -110,7 +111,8 @@ const KEYS_IN_BLOCKS: &str = "\
     config_entries.bootstrap[].kind=service-router.routes[].match.http.PathPrefix \
     config_entries.bootstrap[].kind=service-resolver.subsets.a.Filter";
 
-/// Returns HCL and JSON with `key` in nested blocks. The key is on the line after the last block's.
+/// Returns an HCL document and a JSON document in which `key` is nested inside `blocks`. Each block opens on its own
+/// line, and the key follows on the next line.
 fn nest_in_blocks(blocks: &[&str], key: &str) -> [String; 2] {
     let innermost = [format!("{key} = \"x\""), format!("\"{key}\": \"x\"")];
     let [hcl, json] = blocks.iter().rev().fold(innermost, |[hcl, json], block| {
@@ -124,11 +126,11 @@ fn nest_in_blocks(blocks: &[&str], key: &str) -> [String; 2] {
 }
 
 #[test]
-fn a_misspelled_key_in_any_block_is_reported_with_its_file_line_and_spelling() {
+fn a_misspelled_key_in_any_block_is_reported_with_its_location_and_a_suggestion() {
     let shell = Shell::without_agent();
     shell.write("base.hcl", "data_dir = \"data\"\nbind_addr = \"127.0.0.1\"");
     let mut failures = Vec::new();
-    for path in KEYS_IN_BLOCKS.split(' ') {
+    for path in SAMPLE_KEY_PER_BLOCK.split(' ') {
         let (blocks, key) = path.rsplit_once('.').unwrap();
         let (blocks, wrong) = (blocks.split('.').collect::<Vec<_>>(), format!("{key}q"));
         for (file, text) in ["a.hcl", "a.json"].into_iter().zip(nest_in_blocks(&blocks, &wrong)) {

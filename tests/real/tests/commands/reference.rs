@@ -1,4 +1,4 @@
-//! Every command, flag and setting in Consul's reference is accepted or rejected by name.
+//! Every command, flag and setting in Consul's reference is either accepted, or rejected with an error that names it.
 
 use real::plugins::built_component_path;
 use serde_json::{Value, json};
@@ -43,7 +43,7 @@ fn every_setting_in_consuls_reference_is_recognized() {
 }
 
 #[test]
-fn validate_checks_the_config_of_a_plugin_check() {
+fn the_validate_command_verifies_the_config_of_a_plugin_check() {
     let shell = Shell::without_agent();
     let write = |field: &str| {
         let config = format!(

@@ -1,4 +1,4 @@
-//! The values of checks on their way from the nodes of a site to a real Prometheus.
+//! Tests the delivery of values that checks measure, from the nodes of a site to a real Prometheus.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -9,30 +9,35 @@ use real::address::unique_address;
 use real::agent::Agent;
 use real::http::{Connection, request};
 use real::pool::poll_until;
-use real::servers::{Server, mock_server};
+use real::servers::{Server, start_mock_server};
 use real::tools::installed_command;
 use serde_json::{Value, json};
 
 use super::relay::Relay;
 use super::{Lab, WAIT_TIMEOUT, get_json, run, site_config, wait_for_json};
 
-const MEASURE_COMMAND: &str = r#"fleet { commands = { measure = ["cat", "$LAB/reading"] } }"#;
-const CHECK: &str = r#"check { id = "freezer" args = ["measure"] interval = "1s" }"#;
-const VALUES: &str = r#"values "cold" { checks = ["freez*"] metrics = ["*_celsius"] interval = "1s" }"#;
+const MEASURE_COMMAND_CONFIG: &str = r#"fleet { commands = { measure = ["cat", "$LAB/reading"] } }"#;
+const FREEZER_CHECK_BLOCK: &str = r#"check { id = "freezer" args = ["measure"] interval = "1s" }"#;
+const VALUES_BLOCK: &str = r#"values "cold" { checks = ["freez*"] metrics = ["*_celsius"] interval = "1s" }"#;
 
-/// Starts the server `box` of the site `shop`, and gives all nodes a check with a selected value.
+/// Starts the server `box` of the site `shop`. Assigns a check to all nodes, and selects one of the check's values to
+/// be sent to the hub.
 fn start_measuring_site(lab: &Lab, hub: &Agent, config: &str) -> Agent {
     lab.write("reading", "OK | air=-18.5C volts=230");
-    let site =
-        lab.start("box", unique_address(), &[], &format!("{}{MEASURE_COMMAND}\n{config}", site_config(&[hub], 1)));
+    let site = lab.start(
+        "box",
+        unique_address(),
+        &[],
+        &format!("{}{MEASURE_COMMAND_CONFIG}\n{config}", site_config(&[hub], 1)),
+    );
     wait_for_json(hub, "/v1/site/shop", |site| site["Report"].is_object());
     run(hub, &["site", "label", "shop", r#"city-name=St. "Gallen""#]);
-    lab.apply(hub, &format!("assignment \"all\" {{\n{CHECK}\n{VALUES}\n}}"));
+    lab.apply(hub, &format!("assignment \"all\" {{\n{FREEZER_CHECK_BLOCK}\n{VALUES_BLOCK}\n}}"));
     site
 }
 
 fn start_client(lab: &Lab, server: &Agent) -> Agent {
-    lab.start("till", unique_address(), &[server.address], &format!("datacenter = \"shop\"\n{MEASURE_COMMAND}"))
+    lab.start("till", unique_address(), &[server.address], &format!("datacenter = \"shop\"\n{MEASURE_COMMAND_CONFIG}"))
 }
 
 fn start_prometheus(config: &str) -> Server {
@@ -45,7 +50,8 @@ fn start_prometheus(config: &str) -> Server {
     })
 }
 
-/// Waits until Prometheus has these series of checks, given as their node and value. Returns their labels.
+/// Waits until the check series in Prometheus match `expected`, a list of `(node, value)` pairs. Returns the labels of
+/// each series.
 fn wait_for_series(prometheus: SocketAddr, expected: &[(&str, &str)]) -> Vec<Value> {
     let expression = r#"{__name__=~"lictor_check_.*"}"#;
     let encoded: String = expression.bytes().map(|byte| format!("%{byte:02X}")).collect();
@@ -73,7 +79,7 @@ fn remote_write_gauge(hub: &Agent, name: &str) -> f64 {
 }
 
 #[test]
-fn prometheus_scrapes_the_selected_values_of_all_nodes_until_they_are_deselected() {
+fn prometheus_scrapes_check_values_from_all_nodes_until_the_values_block_is_removed() {
     let lab = Lab::new();
     let hub = lab.start_hub("hub", "");
     let prometheus = start_prometheus(&format!(
@@ -91,12 +97,12 @@ fn prometheus_scrapes_the_selected_values_of_all_nodes_until_they_are_deselected
     assert_eq!(labels[0], expected);
     assert_eq!(["?label=name=shop", "?label=name=depot"].map(|query| scrape(&hub, query).is_empty()), [false, true]);
 
-    lab.apply(&hub, &format!("assignment \"all\" {{\n{CHECK}\n}}"));
+    lab.apply(&hub, &format!("assignment \"all\" {{\n{FREEZER_CHECK_BLOCK}\n}}"));
     wait_for_series(prometheus.address, &[]);
 }
 
 #[test]
-fn one_hub_server_forwards_a_value_to_prometheus_and_ends_its_series() {
+fn only_one_hub_server_sends_a_value_to_prometheus_and_ends_the_series_when_the_value_disappears() {
     let (lab, prometheus) = (Lab::new(), start_prometheus("{}"));
     let config = format!("remote_write {{ url = \"http://{}/api/v1/write\" }}", prometheus.address);
     let hub = lab.start_hub("hub", &config);
@@ -119,13 +125,13 @@ fn one_hub_server_forwards_a_value_to_prometheus_and_ends_its_series() {
 }
 
 #[test]
-fn a_restarted_hub_gets_the_latest_values_again_and_does_not_forward_them_twice() {
+fn a_restarted_hub_receives_the_latest_check_values_but_does_not_forward_them_again() {
     let (lab, prometheus) = (Lab::new(), start_prometheus("{}"));
     let config = format!("remote_write {{ url = \"http://{}/api/v1/write\" }}", prometheus.address);
     let hub = lab.start_hub("hub", &config);
     lab.write("reading", "OK | air=-18.5C");
-    let _site = lab.start("box", unique_address(), &[], &(site_config(&[&hub], 1) + MEASURE_COMMAND));
-    lab.apply(&hub, &format!("assignment \"all\" {{\n{CHECK}\n{}\n}}", VALUES.replace("1s", "1h")));
+    let _site = lab.start("box", unique_address(), &[], &(site_config(&[&hub], 1) + MEASURE_COMMAND_CONFIG));
+    lab.apply(&hub, &format!("assignment \"all\" {{\n{FREEZER_CHECK_BLOCK}\n{}\n}}", VALUES_BLOCK.replace("1s", "1h")));
     wait_for_series(prometheus.address, &[("box", "-18.5")]);
 
     let address = hub.address;
@@ -137,7 +143,7 @@ fn a_restarted_hub_gets_the_latest_values_again_and_does_not_forward_them_twice(
 }
 
 #[test]
-fn prometheus_rejects_no_sample_of_a_site_that_leaves_a_server_with_queued_samples() {
+fn no_sample_is_dropped_when_a_site_switches_servers_while_samples_are_queued() {
     let (lab, prometheus, relay) = (Lab::new(), start_prometheus("{}"), Relay::new());
     let config = |token: &str| {
         let url = format!("http://{}/api/v1/write", prometheus.address);
@@ -185,7 +191,7 @@ fn read_request(stream: &TcpStream) -> Option<(String, Vec<u8>)> {
 fn remote_write_retries_only_temporary_failures_and_logs_no_credentials() {
     let (lab, (requests_tx, requests), (statuses, statuses_rx)) = (Lab::new(), mpsc::channel(), mpsc::channel());
     [400, 503, 429, 204, 401, 403, 204, 204].into_iter().for_each(|status| statuses.send(status).unwrap());
-    let receiver = mock_server(move |mut stream| {
+    let receiver = start_mock_server(move |mut stream| {
         let (Some(request), Ok(status)) = (read_request(&stream), statuses_rx.try_recv()) else { return };
         let body = format!("out of bounds for {} at /push/path-secret", request.0);
         let _ = write!(stream, "HTTP/1.1 {status} Status\r\ncontent-length: {}\r\n\r\n{body}", body.len());
@@ -207,7 +213,7 @@ fn remote_write_retries_only_temporary_failures_and_logs_no_credentials() {
 }
 
 #[test]
-fn a_site_sends_no_values_of_a_node_that_its_hub_policy_hides() {
+fn a_site_does_not_send_the_values_of_a_node_hidden_by_its_hub_policy() {
     let lab = Lab::new();
     let hub = lab.start_hub("hub", "");
     let rules = r#"key_prefix "lictor-values/" { policy = "write" } node "till" { policy = "read" }"#;
@@ -217,7 +223,7 @@ fn a_site_sends_no_values_of_a_node_that_its_hub_policy_hides() {
     let server = lab.start("box", unique_address(), &[], &config);
     let _client =
         lab.start("till", unique_address(), &[server.address], &format!("datacenter = \"shop\"\n{own_check}"));
-    lab.apply(&hub, &format!("assignment \"all\" {{\n{VALUES}\n}}"));
+    lab.apply(&hub, &format!("assignment \"all\" {{\n{VALUES_BLOCK}\n}}"));
     let has_three_values = |values: &Value| values["Series"][0]["Values"].get(2).is_some();
     let values = wait_for_json(&hub, "/v1/sites/values/shop", has_three_values);
     let nodes: Vec<_> = values["Series"].as_array().unwrap().iter().map(|series| &series["Labels"]["node"]).collect();

@@ -1,9 +1,11 @@
-//! The files of a hub's templates: their removal, their repair, and their commands across restarts.
+//! Files that are rendered from a hub's templates: removing them, repairing them, and running their commands across
+//! agent restarts.
 
 use super::*;
 
-/// A hub and the configuration of its site, whose nodes may write below `out` and run `command` as `reload`.
-struct Shop {
+/// A hub and the configuration of its site. The site allows templates to write below `out`, and defines one command,
+/// named `reload`.
+struct HubAndSite {
     hub: Agent,
     limits: String,
     server_config: String,
@@ -12,22 +14,22 @@ struct Shop {
     lab: Lab,
 }
 
-impl Shop {
-    fn new(command: &str) -> Shop {
+impl HubAndSite {
+    fn new(command: &str) -> HubAndSite {
         let lab = Lab::new();
         fs::create_dir(lab.path("out")).expect("the directory is writable");
         let hub = lab.start_hub("hub", "");
         let limits =
             format!(r#"fleet {{ template_directories = ["$LAB/out"] commands = {{ reload = {command:?} }} }}"#);
         let server_config = site_config(&[&hub], 1) + &limits;
-        Shop { hub, limits, server_config, server_address: unique_address(), till_address: unique_address(), lab }
+        HubAndSite { hub, limits, server_config, server_address: unique_address(), till_address: unique_address(), lab }
     }
 
     fn start_server(&self) -> Agent {
         self.lab.start("server", self.server_address, &[], &self.server_config)
     }
 
-    fn start_till(&self) -> Agent {
+    fn start_client(&self) -> Agent {
         let config = format!(r#"datacenter = "shop" {}"#, self.limits);
         self.lab.start("till", self.till_address, &[self.server_address], &config)
     }
@@ -45,7 +47,7 @@ impl Shop {
     }
 }
 
-fn template(node: &str, name: &str, contents: &str) -> String {
+fn template_block(node: &str, name: &str, contents: &str) -> String {
     format!(
         r#"template {{
           nodes = {{ name = "{node}" }} contents = "{contents}" destination = "$LAB/out/{name}" command = "reload"
@@ -55,16 +57,16 @@ fn template(node: &str, name: &str, contents: &str) -> String {
 
 #[test]
 fn a_node_restores_its_original_files_if_a_rollout_was_undone_while_it_was_down() {
-    let shop = Shop::new("echo $(ls $LAB/out) $(cat $LAB/out/main) >> $LAB/reloads");
+    let shop = HubAndSite::new("echo $(ls $LAB/out) $(cat $LAB/out/main) >> $LAB/reloads");
     shop.lab.write("out/main", "local");
-    let (server, till) = (shop.start_server(), shop.start_till());
-    shop.apply(&[template("till", "main", "hub"), template("till", "conf.d/extra", "broken")]);
+    let (server, till) = (shop.start_server(), shop.start_client());
+    shop.apply(&[template_block("till", "main", "hub"), template_block("till", "conf.d/extra", "broken")]);
     shop.lab.wait_for_file_content("reloads", "conf.d main hub\n");
     till.kill();
 
     run(&shop.hub, &["rollout", "undo"]);
     wait_for_json(&server, "/v1/internal/hub-definitions/till", |definitions| definitions["Revision"] == 0);
-    let _till = shop.start_till();
+    let _till = shop.start_client();
     poll_until(WAIT_TIMEOUT, "a reload without the files", || shop.read("reloads").contains("local").then_some(()));
     let records = || fs::read_dir(shop.lab.path("till/hub-files")).expect("the ledger exists").count();
     poll_until(WAIT_TIMEOUT, "an empty ledger", || (records() == 0).then_some(()));
@@ -73,11 +75,11 @@ fn a_node_restores_its_original_files_if_a_rollout_was_undone_while_it_was_down(
 }
 
 #[test]
-fn renaming_a_rendered_file_in_a_revision_runs_the_reload_command_once() {
-    let shop = Shop::new("echo $(ls $LAB/out) >> $LAB/reloads");
+fn the_reload_command_runs_once_when_a_revision_renames_a_rendered_file() {
+    let shop = HubAndSite::new("echo $(ls $LAB/out) >> $LAB/reloads");
     let server = shop.start_server();
     for (revision, name) in [(1, "old"), (2, "new")] {
-        shop.apply(&[template("server", name, "hub")]);
+        shop.apply(&[template_block("server", name, "hub")]);
         wait_until_converged(&shop.hub, revision);
     }
     assert_eq!(shop.read("reloads"), "old\nnew\n");
@@ -89,22 +91,23 @@ fn renaming_a_rendered_file_in_a_revision_runs_the_reload_command_once() {
 
 #[test]
 fn no_template_is_rendered_with_the_keys_of_another_revision() {
-    let shop = Shop::new("for file in $LAB/out/*; do echo $(cat $file) >> $LAB/reloads; done");
-    let (_server, till) = (shop.start_server(), shop.start_till());
+    let shop = HubAndSite::new("for file in $LAB/out/*; do echo $(cat $file) >> $LAB/reloads; done");
+    let (_server, till) = (shop.start_server(), shop.start_client());
     let apply = |version: u32| {
         let keys = format!(r#"keys "v{version}/" {{ values = {{ printer = "{version}" }} }}"#);
         let contents = format!("{version}={{{{ range ls `v{version}` }}}}{{{{ .Value }}}}{{{{ end }}}}");
-        shop.apply(&[keys, template("server", "server", &contents), template("till", "till", &contents)]);
+        shop.apply(&[keys, template_block("server", "server", &contents), template_block("till", "till", &contents)]);
         shop.lab.wait_for_file_content("out/server", &format!("{version}={version}"));
     };
     for version in 1..=8 {
         apply(version);
         shop.lab.wait_for_file_content("out/till", &format!("{version}={version}"));
     }
-    // The till starts with its stored definitions, whose keys are gone.
+    // The node `till` restarts with its stored definitions from revision 8. The template in those definitions reads
+    // keys that revision 9 has removed.
     till.kill();
     apply(9);
-    let _till = shop.start_till();
+    let _till = shop.start_client();
     shop.lab.wait_for_file_content("out/till", "9=9");
     let reloads = shop.read("reloads");
     assert!(reloads.contains("7=7") && !reloads.contains("=\n"), "{reloads}");
@@ -112,9 +115,9 @@ fn no_template_is_rendered_with_the_keys_of_another_revision() {
 
 #[test]
 fn rendered_files_are_restored_after_they_are_edited_or_deleted_locally() {
-    let shop = Shop::new("echo $(cat $LAB/out/edited $LAB/out/deleted) > $LAB/loaded");
+    let shop = HubAndSite::new("echo $(cat $LAB/out/edited $LAB/out/deleted) > $LAB/loaded");
     let _server = shop.start_server();
-    shop.apply(&[template("server", "edited", "a"), template("server", "deleted", "b")]);
+    shop.apply(&[template_block("server", "edited", "a"), template_block("server", "deleted", "b")]);
     wait_until_converged(&shop.hub, 1);
     fs::remove_file(shop.lab.path("loaded")).expect("the command has run");
     shop.lab.write("out/edited", "x");
@@ -124,15 +127,19 @@ fn rendered_files_are_restored_after_they_are_edited_or_deleted_locally() {
 }
 
 #[test]
-fn replacing_a_local_edit_does_not_fail_a_rollout() {
-    let shop = Shop::new("true");
+fn a_rollout_completes_even_if_a_locally_edited_file_has_to_be_restored() {
+    let shop = HubAndSite::new("true");
     let server = shop.start_server();
-    shop.apply(&[template("server", "a", "1")]);
+    shop.apply(&[template_block("server", "a", "1")]);
     wait_until_converged(&shop.hub, 1);
-    // The check keeps the gate closed until the repair has been reported.
+    // The rollout cannot complete until this check passes. The test marks the check as passing only after the site has
+    // reported that it restored the file.
     let check = r#"check { id = "ready" name = "ready" ttl = "1h" }"#;
     fs::create_dir(shop.lab.path("staged")).expect("the directory is writable");
-    shop.lab.write("staged/fleet.hcl", &format!("assignment \"all\" {{ {}\n{check} }}", template("server", "a", "2")));
+    shop.lab.write(
+        "staged/fleet.hcl",
+        &format!("assignment \"all\" {{ {}\n{check} }}", template_block("server", "a", "2")),
+    );
     let directory = shop.lab.path("staged");
     run(&shop.hub, &["fleet", "apply", "-detach", "-stages=1", "-wait=1s", directory.to_str().expect("UTF-8")]);
     shop.lab.wait_for_file_content("out/a", "2");
@@ -144,11 +151,12 @@ fn replacing_a_local_edit_does_not_fail_a_rollout() {
 }
 
 #[test]
-fn the_hub_learns_of_a_file_that_an_undo_has_to_keep() {
-    let shop = Shop::new("echo local > $LAB/out/a");
+fn a_site_reports_a_problem_if_an_undo_leaves_a_locally_edited_file_in_place() {
+    let shop = HubAndSite::new("echo local > $LAB/out/a");
     let _server = shop.start_server();
-    shop.apply(&[template("server", "a", "hub")]);
-    // Repairs back off, so the file keeps the local content until the undo.
+    shop.apply(&[template_block("server", "a", "hub")]);
+    // The site backs off before it restores the file again, so the file keeps the local content until `rollout undo`
+    // runs.
     shop.wait_for_problem("has been restored");
     shop.lab.wait_for_file_content("out/a", "local\n");
     run(&shop.hub, &["rollout", "undo"]);
@@ -157,24 +165,24 @@ fn the_hub_learns_of_a_file_that_an_undo_has_to_keep() {
 
 #[test]
 fn a_failed_write_is_retried_until_it_succeeds() {
-    let shop = Shop::new("true");
+    let shop = HubAndSite::new("true");
     shop.lab.write("out/conf.d", "a file in the way");
     let _server = shop.start_server();
-    shop.apply(&[template("server", "conf.d/main", "hub")]);
+    shop.apply(&[template_block("server", "conf.d/main", "hub")]);
     shop.wait_for_problem("not a directory");
     fs::remove_file(shop.lab.path("out/conf.d")).expect("the file exists");
     shop.lab.wait_for_file_content("out/conf.d/main", "hub");
     wait_for_json(&shop.hub, "/v1/site/shop", |site| site["Report"]["ProblemCount"] == 0);
 }
 
-/// Applies two templates whose command sends a signal to its own agent, restarts the agent whenever it ends, and
-/// returns how often the command ran until the site converged.
-fn runs_of_command_that_signals_its_agent(signal: &str) -> usize {
-    let shop = Shop::new(&format!(
+/// Applies two templates whose command sends `signal` to its own agent. Restarts the agent whenever it exits. Returns
+/// how many times the command ran before the site converged.
+fn count_self_signaling_command_runs(signal: &str) -> usize {
+    let shop = HubAndSite::new(&format!(
         "echo >> $LAB/runs; kill -{signal} $PPID; while kill -0 $PPID 2>/dev/null; do sleep 0.1; done; false"
     ));
     let mut server = shop.start_server();
-    shop.apply(&[template("server", "a", "1"), template("server", "b", "1")]);
+    shop.apply(&[template_block("server", "a", "1"), template_block("server", "b", "1")]);
     let report = poll_until(WAIT_TIMEOUT, "convergence", || {
         assert!(shop.read("runs").len() < 5, "the command keeps running");
         if server.has_exited() {
@@ -188,17 +196,18 @@ fn runs_of_command_that_signals_its_agent(signal: &str) -> usize {
 }
 
 #[test]
-fn a_command_that_restarts_the_agent_runs_only_twice() {
-    assert_eq!(runs_of_command_that_signals_its_agent("TERM"), 2);
+fn a_template_command_runs_only_twice_if_it_restarts_the_agent() {
+    assert_eq!(count_self_signaling_command_runs("TERM"), 2);
 }
 
 #[test]
-fn a_command_that_a_stop_of_the_agent_interrupts_runs_again_after_the_restart() {
+fn an_interrupted_template_command_runs_again_after_the_agent_restarts() {
     let wait_for_stop = "echo yes > $LAB/started; while kill -0 $PPID 2>/dev/null; do sleep 0.1; done";
-    let shop =
-        Shop::new(&format!("if test -e $LAB/started; then cat $LAB/out/a > $LAB/loaded; else {wait_for_stop}; fi"));
+    let shop = HubAndSite::new(&format!(
+        "if test -e $LAB/started; then cat $LAB/out/a > $LAB/loaded; else {wait_for_stop}; fi"
+    ));
     let server = shop.start_server();
-    shop.apply(&[template("server", "a", "hub")]);
+    shop.apply(&[template_block("server", "a", "hub")]);
     shop.lab.wait_for_file_content("started", "yes\n");
     server.signal(rustix::process::Signal::TERM);
     server.wait();
@@ -207,6 +216,6 @@ fn a_command_that_a_stop_of_the_agent_interrupts_runs_again_after_the_restart() 
 }
 
 #[test]
-fn a_template_command_that_keeps_killing_the_agent_runs_only_three_times() {
-    assert_eq!(runs_of_command_that_signals_its_agent("KILL"), 3);
+fn a_template_command_runs_only_three_times_if_it_keeps_killing_the_agent() {
+    assert_eq!(count_self_signaling_command_runs("KILL"), 3);
 }

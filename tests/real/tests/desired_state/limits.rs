@@ -1,11 +1,11 @@
-//! A hub cannot exceed the limits of a site through the site's own API or plugins.
+//! A hub cannot use a site's own API or plugins to bypass the limits that the site sets.
 
 use real::guests::{guest_component, write_file};
 
 use super::*;
 
 #[test]
-fn a_check_defined_by_the_hub_can_call_the_agent_api_only_if_the_site_allows_it() {
+fn a_hub_defined_check_can_call_the_agent_api_only_if_the_site_allows_it() {
     let lab = Lab::new();
     let hub = lab.start_hub("hub", "");
     let config = site_config(&[&hub], 1);
@@ -58,7 +58,7 @@ fn the_hub_can_replace_only_plugins_that_the_site_marks_as_replaceable() {
 }
 
 #[test]
-fn a_token_created_by_the_hub_disables_acl_bootstrap_at_the_site() {
+fn acl_bootstrap_is_disabled_at_a_site_once_the_hub_creates_a_token_there() {
     let lab = Lab::new();
     let acl = r#"acl { enabled = true default_policy = "deny" }"#;
     let hub = lab.start_hub("hub", "");

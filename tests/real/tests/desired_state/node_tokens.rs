@@ -1,4 +1,4 @@
-//! A secured site without configured tokens: its nodes do their work with the tokens that their certificates yield.
+//! A secured site without configured tokens. Each node uses the tokens that it obtains with its certificate.
 
 use std::os::unix::fs::MetadataExt;
 
@@ -39,7 +39,7 @@ const DNS_POLICY: &str = r#"
   policy "dns" { rules = "node_prefix \"\" { policy = \"read\" } service \"office\" { policy = \"read\" }" }"#;
 
 /// A hub and the configuration of its site `shop`, whose server is running.
-struct Shop {
+struct HubAndSite {
     lab: Lab,
     hub: Agent,
     server: Agent,
@@ -57,8 +57,8 @@ fn secure_config(tokens: &str) -> String {
     )
 }
 
-impl Shop {
-    fn start() -> Shop {
+impl HubAndSite {
+    fn start() -> HubAndSite {
         let lab = Lab::new();
         fs::write(lab.path("fleet/files/trivial.wasm"), guest_component("trivial")).expect("the directory is writable");
         let hub = lab.start_hub("hub", "");
@@ -70,14 +70,14 @@ impl Shop {
         });
         let till_config = secure_config(&format!("agent_recovery = {RECOVERY_TOKEN:?}"))
             + &format!(r#"datacenter = "shop" node_meta {{ role = "till" }} retry_join = [{invitation:?}]"#);
-        Shop { lab, hub, server, till_address: unique_address(), till_config }
+        HubAndSite { lab, hub, server, till_address: unique_address(), till_config }
     }
 
-    fn start_till(&self) -> Agent {
+    fn start_client(&self) -> Agent {
         self.lab.start("till", self.till_address, &[], &self.till_config)
     }
 
-    /// Applies a revision, and requires that the site runs it without a problem.
+    /// Applies a revision, and waits until the site runs that revision and reports no problems.
     fn apply(&self, revision: u64, items: &[&str]) {
         self.lab.apply(&self.hub, &format!("assignment \"all\" {{ {} \n}}", items.concat()));
         wait_until_converged(&self.hub, revision);
@@ -100,9 +100,9 @@ impl Shop {
 }
 
 #[test]
-fn a_secured_site_runs_the_definitions_of_its_hub_without_configured_tokens() {
-    let shop = Shop::start();
-    let mut till = shop.start_till();
+fn a_site_with_acls_needs_no_configured_tokens_to_run_hub_definitions() {
+    let shop = HubAndSite::start();
+    let mut till = shop.start_client();
     shop.apply(1, &[BASE_ITEMS]);
     shop.lab.wait_for_file_content("out/till.conf", "EUR 1 till");
     let passing = format!("/v1/health/service/till?passing&token={ROOT_TOKEN}");
@@ -139,9 +139,9 @@ fn a_secured_site_runs_the_definitions_of_its_hub_without_configured_tokens() {
 }
 
 #[test]
-fn a_rendered_token_survives_restarts_and_ends_with_its_template() {
-    let shop = Shop::start();
-    let till = shop.start_till();
+fn a_rendered_token_survives_restarts_and_is_revoked_when_its_template_is_removed() {
+    let shop = HubAndSite::start();
+    let till = shop.start_client();
     shop.apply(1, &[BASE_ITEMS, TOKEN_TEMPLATE]);
     let first = shop.rendered_token();
     assert_eq!(["sales/1", "config/currency"].map(|key| shop.status_of_write(key, &first)), [200, 403]);
@@ -154,13 +154,13 @@ fn a_rendered_token_survives_restarts_and_ends_with_its_template() {
     let second = poll_until(WAIT_TIMEOUT, "a new token", || Some(shop.rendered_token()).filter(|new| *new != first));
     assert_eq!([&first, &second].map(|token| shop.status_of_write("sales/1", token)), [403, 200]);
 
-    // The till leaves the catalog, and returns while its server is frozen.
+    // The node `till` leaves the catalog, and restarts while its server is paused.
     let inode = || fs::metadata(shop.lab.path("out/pos.token")).expect("the file exists").ino();
     let before = inode();
     run(&till, &["leave", "-token", RECOVERY_TOKEN]);
     till.wait();
     shop.server.signal(Signal::STOP);
-    let mut till = shop.start_till();
+    let mut till = shop.start_client();
     shop.server.signal(Signal::CONT);
     shop.apply(2, &[BASE_ITEMS, TOKEN_TEMPLATE, DNS_POLICY]);
     wait_for_json(&shop.server, &format!("/v1/catalog/service/till?token={ROOT_TOKEN}"), |found| found[0].is_object());

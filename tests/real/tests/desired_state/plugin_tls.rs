@@ -1,4 +1,4 @@
-//! The TLS settings of plugin checks from a hub.
+//! The TLS settings of plugin checks that a hub defines.
 
 use real::guests::write_file;
 use real::plugins::{built_component_path, lictor_command};
@@ -7,7 +7,7 @@ use real::tls_files::TlsFiles;
 use super::*;
 
 #[test]
-fn a_hubs_check_can_pin_a_certificate_but_uses_only_the_key_files_that_the_site_grants() {
+fn a_check_from_the_hub_can_pin_a_certificate_but_can_use_only_the_tls_files_granted_by_the_site() {
     let (lab, files) = (Lab::new(), TlsFiles::generate());
     let verify = format!("ssl_verify_client on; ssl_client_certificate {};", files.path("ca.pem"));
     let device = files.start_nginx("device", &verify);
@@ -47,13 +47,13 @@ fn a_hubs_check_can_pin_a_certificate_but_uses_only_the_key_files_that_the_site_
     wait_for_report("Problems", "may not use the file");
 }
 
-/// Returns an assignment with `items` that expands placeholders.
+/// Returns an assignment that contains `items` and has placeholder expansion enabled.
 fn expanding_assignment(items: &str) -> String {
     format!(r#"assignment "all" {{ expand = true {items} }}"#)
 }
 
 #[test]
-fn a_hubs_check_pins_the_certificate_that_a_label_of_the_site_names() {
+fn a_check_from_the_hub_can_take_its_certificate_pin_from_a_site_label() {
     let (lab, files) = (Lab::new(), TlsFiles::generate());
     let device = files.start_nginx("device", "");
     let url = format!("https://{}/", device.address);

@@ -1,4 +1,4 @@
-//! Plugins that reach a site in a revision, or through a `replicate` block.
+//! Plugins that are delivered to a site by a revision or by a `replicate` block.
 
 use real::guests::{guest_component, only_plugin_status, sha256_of_file, with_different_digest, write_file};
 
@@ -14,7 +14,7 @@ fn broken_component() -> Vec<u8> {
 }
 
 /// Generates a signing key, and returns the key file and the setting that trusts the key.
-fn keygen(lab: &Lab, hub: &Agent) -> (String, String) {
+fn generate_signing_key(lab: &Lab, hub: &Agent) -> (String, String) {
     let file = lab.path("release.key").display().to_string();
     let output = run(hub, &["plugin", "keygen", "-out", &file]);
     (file, format!("plugin_trust = [{:?}]\n", output.lines().next().expect("the public key")))
@@ -41,7 +41,7 @@ fn a_converged_site_reports_check_results_from_the_active_plugin_version() {
     let good = apply(&guest_component("trivial"));
     assert_eq!((wait_until_converged(&hub, 2)["ProblemCount"].take(), active()), (0.into(), good.clone().into()));
 
-    // `rollout undo` activates the first version even though it is broken. A trial run would have rejected it.
+    // `rollout undo` activates the first plugin version even though that version is broken and would fail a trial run.
     run(&hub, &["rollout", "undo"]);
     assert_eq!((wait_until_converged(&hub, 1)["ChecksCritical"].take(), active()), (1.into(), first.into()));
 
@@ -64,10 +64,10 @@ fn a_converged_site_reports_check_results_from_the_active_plugin_version() {
 }
 
 #[test]
-fn agents_without_a_compiler_run_signed_plugins_from_revisions_and_kv_replication() {
+fn a_signed_plugin_from_a_revision_or_from_kv_replication_runs_without_a_compiler() {
     let lab = Lab::new();
     let hub = lab.start_hub("hub", "");
-    let (key, trust) = keygen(&lab, &hub);
+    let (key, trust) = generate_signing_key(&lab, &hub);
     let file = write_file(&lab.path("fleet/files"), "trivial.wasm", &guest_component("trivial"));
     let replicate = r#"replicate { datacenter = "hub" source = "lictor/plugins/" }"#;
     let config = format!("{} {trust} {replicate} plugin_compile = false", site_config(&[&hub], 1));

@@ -11,7 +11,7 @@ use real::address::unique_address;
 /// The combined size of the IPv4 and UDP headers of a packet.
 const HEADER_BYTES: u64 = 28;
 
-/// The bit of a QUIC packet's first byte that only handshake packets have.
+/// This bit of a QUIC packet's first byte is set only in handshake packets.
 const LONG_HEADER_BIT: u8 = 0x80;
 
 /// A UDP relay between a hub and its sites. Its threads run until the test's process exits.
@@ -94,7 +94,7 @@ impl Relay {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// Drops all packets after this many more bytes.
+    /// Relays `bytes` more bytes, and then drops all packets.
     pub fn cut_after(&self, bytes: u64) {
         self.limit.store(self.relayed_bytes().saturating_add(bytes), Ordering::Relaxed);
     }
@@ -104,7 +104,8 @@ impl Relay {
         self.blocks_new_flows.store(true, Ordering::Relaxed);
     }
 
-    /// Passes only the hub's handshake packets to source ports that the relay has not seen yet.
+    /// Stalls new flows, which are flows from source ports that the relay has not seen yet. On a stalled flow, the
+    /// relay forwards the hub's handshake packets and drops the hub's other packets.
     pub fn stall_new_flows(&self) {
         self.stalls_new_flows.store(true, Ordering::Relaxed);
     }

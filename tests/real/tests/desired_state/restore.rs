@@ -1,10 +1,10 @@
-//! A restored hub changes no site until an operator acts.
+//! After a hub is restored from a backup, it does not change any site until an operator acts.
 
 use rustix::process::Signal;
 
 use super::*;
 
-fn prices(standard: &str) -> String {
+fn price_assignments(standard: &str) -> String {
     format!(
         r#"assignment "all" {{ keys "config/" {{ values = {{ price = "{standard}" }} }} }}
         assignment "swiss" {{ sites = {{ country = "ch" }} keys "swiss/" {{ values = {{ currency = "CHF" }} }} }}"#
@@ -17,7 +17,7 @@ fn save_backup(lab: &Lab, hub: &Agent) -> String {
     backup
 }
 
-fn wait_for_effect(hub: &Agent, effect: &str) {
+fn wait_for_hold_effect(hub: &Agent, effect: &str) {
     wait_for_json(hub, "/v1/fleet/rollout/hold", |hold| hold["Sites"][0]["Effect"] == effect);
 }
 
@@ -31,21 +31,21 @@ fn a_restored_hub_does_not_resend_an_undone_revision_or_reuse_a_revision_number(
     let lab = Lab::new();
     let hub = lab.start_hub("hub", "");
     let mut site = lab.start("site", unique_address(), &[], &site_config(&[&hub], 1));
-    lab.apply(&hub, &prices("10.00"));
+    lab.apply(&hub, &price_assignments("10.00"));
     wait_until_converged(&hub, 1);
-    lab.write("fleet/fleet.hcl", &prices("0.10"));
+    lab.write("fleet/fleet.hcl", &price_assignments("0.10"));
     let directory = lab.path("fleet").display().to_string();
     run(&hub, &["fleet", "apply", "-stages=1", "-wait=1h", "-detach", &directory]);
     wait_until_converged(&hub, 2);
     let backup = save_backup(&lab, &hub);
     run(&hub, &["rollout", "undo"]);
     wait_until_converged(&hub, 1);
-    lab.apply(&hub, &prices("11.00"));
+    lab.apply(&hub, &price_assignments("11.00"));
     wait_until_converged(&hub, 3);
 
     let said = run(&hub, &["snapshot", "restore", &backup]);
     assert!(said.contains("on hold") && said.contains("lictor rollout confirm 1"), "{said}");
-    wait_for_effect(&hub, "changes");
+    wait_for_hold_effect(&hub, "changes");
     let status = run(&hub, &["rollout", "status"]);
     assert!(status.contains("canceled the rollout of revision 2") && status.contains("shop"), "{status}");
     assert!(hub.run_cli(&["doctor"]).1.contains("on hold"));
@@ -54,7 +54,7 @@ fn a_restored_hub_does_not_resend_an_undone_revision_or_reuse_a_revision_number(
         assert!(!succeeded && output.contains("on hold"), "{words:?}: {output}");
     }
 
-    lab.apply(&hub, &prices("11.00"));
+    lab.apply(&hub, &price_assignments("11.00"));
     wait_until_converged(&hub, 4);
     poll_until(WAIT_TIMEOUT, "log line", || applied_revisions(&mut site).contains(&4).then_some(()));
     assert_eq!(applied_revisions(&mut site), [1, 2, 1, 3, 4]);
@@ -63,17 +63,17 @@ fn a_restored_hub_does_not_resend_an_undone_revision_or_reuse_a_revision_number(
 }
 
 #[test]
-fn a_site_missing_from_the_backup_keeps_its_labels_and_data_after_a_hub_restore() {
+fn a_site_keeps_its_labels_and_data_if_the_hub_restores_a_backup_older_than_the_site() {
     let lab = Lab::new();
     let hub = lab.start_hub("hub", "");
     let config = site_config(&[&hub], 1);
-    lab.apply(&hub, &prices("10.00"));
+    lab.apply(&hub, &price_assignments("10.00"));
     let backup = save_backup(&lab, &hub);
     let mut site = lab.start("site", unique_address(), &[], &config);
     wait_until_converged(&hub, 1);
     run(&hub, &["site", "label", "shop", "country=ch"]);
     site.wait_for_line("stored the hub's record of this site's labels");
-    lab.apply(&hub, &prices("11.00"));
+    lab.apply(&hub, &price_assignments("11.00"));
     wait_until_converged(&hub, 2);
     let address = hub.address;
     hub.signal(Signal::TERM);
@@ -85,13 +85,13 @@ fn a_site_missing_from_the_backup_keeps_its_labels_and_data_after_a_hub_restore(
     hub.wait_for_line("waiting for approval");
     assert_eq!(get_json(&hub, "/v1/site/shop")["Labels"]["country"], "ch");
     run(&hub, &["site", "approve", "shop"]);
-    wait_for_effect(&hub, "changes");
+    wait_for_hold_effect(&hub, "changes");
     assert_eq!(read_key(&site, "config/price", ""), "11.00");
 
     run(&hub, &["rollout", "confirm", "1"]);
     wait_for_key_value(&site, "config/price", "", "10.00");
     assert_eq!(read_key(&site, "swiss/currency", ""), "CHF");
-    lab.apply(&hub, &prices("12.00"));
+    lab.apply(&hub, &price_assignments("12.00"));
     assert!(get_json(&hub, "/v1/fleet/rollout")["Stable"].as_u64().unwrap() > 2);
 }
 
@@ -100,24 +100,24 @@ fn a_restored_hub_reports_a_pending_change_for_a_site_that_is_relabeled() {
     let lab = Lab::new();
     let hub = lab.start_hub("hub", "");
     let site = lab.start("site", unique_address(), &[], &site_config(&[&hub], 1));
-    lab.apply(&hub, &prices("10.00"));
+    lab.apply(&hub, &price_assignments("10.00"));
     wait_until_converged(&hub, 1);
     run(&hub, &["snapshot", "restore", &save_backup(&lab, &hub)]);
-    wait_for_effect(&hub, "unchanged");
+    wait_for_hold_effect(&hub, "unchanged");
     run(&hub, &["site", "label", "shop", "country=ch"]);
-    wait_for_effect(&hub, "changes");
+    wait_for_hold_effect(&hub, "changes");
 
-    // The directory matches the stable revision, so applying it confirms that revision.
-    lab.apply(&hub, &prices("10.00"));
+    // The fleet directory matches the stable revision, so applying the directory confirms that revision.
+    lab.apply(&hub, &price_assignments("10.00"));
     wait_for_key_value(&site, "swiss/currency", "", "CHF");
 }
 
 #[test]
-fn a_new_hub_warns_about_lost_labels_that_change_the_items_of_a_site() {
+fn a_replacement_hub_warns_about_lost_site_labels_only_if_items_depend_on_them() {
     let lab = Lab::new();
     let hub = lab.start_hub("hub", "");
     let mut site = lab.start("site", unique_address(), &[], &site_config(&[&hub], 1));
-    lab.apply(&hub, &prices("10.00"));
+    lab.apply(&hub, &price_assignments("10.00"));
     wait_until_converged(&hub, 1);
     let backup = save_backup(&lab, &hub);
     run(&hub, &["site", "label", "shop", "country=ch", "city=St. Gallen"]);
@@ -130,16 +130,16 @@ fn a_new_hub_warns_about_lost_labels_that_change_the_items_of_a_site() {
     let hub = lab.start("replacement", address, &[], r#"server = true bootstrap = true datacenter = "hub""#);
     poll_until(WAIT_TIMEOUT, "hub leader", || hub.run_cli(&["kv", "put", "ready"]).0.then_some(()));
     run(&hub, &["snapshot", "restore", &backup]);
-    wait_for_effect(&hub, "changes");
+    wait_for_hold_effect(&hub, "changes");
     let directory = lab.path("fleet").display().to_string();
-    lab.write("fleet/fleet.hcl", &prices("11.00"));
+    lab.write("fleet/fleet.hcl", &price_assignments("11.00"));
     let plan = ["fleet", "plan", &directory];
     for words in [&["rollout", "status"][..], &plan, &["fleet", "apply", "-store-only", &directory]] {
         let output = run(&hub, words);
         assert!(output.contains("lictor site label shop city='St. Gallen' country=ch"), "{words:?}: {output}");
     }
 
-    // No item depends on the label that is still missing.
+    // Restore only `country`. The warning disappears, because no item depends on the missing label `city`.
     run(&hub, &["site", "label", "shop", "country=ch"]);
     let output = run(&hub, &plan);
     assert!(!output.contains("lictor site label"), "{output}");

@@ -6,7 +6,7 @@ use super::relay::Relay;
 use super::*;
 
 /// A hub, and a site behind a relay. The site has confirmed revision 1, which renders `out/firewall`.
-struct Scene {
+struct HubAndRelayedSite {
     lab: Lab,
     relay: Arc<Relay>,
     hub: Agent,
@@ -23,14 +23,14 @@ fn firewall_assignment(rule: &str) -> String {
     )
 }
 
-impl Scene {
-    fn start() -> Scene {
-        let mut scene = Scene::without_revision();
+impl HubAndRelayedSite {
+    fn start() -> HubAndRelayedSite {
+        let mut scene = HubAndRelayedSite::without_revision();
         scene.confirm_first_revision();
         scene
     }
 
-    fn without_revision() -> Scene {
+    fn without_revision() -> HubAndRelayedSite {
         let (lab, relay) = (Lab::new(), Relay::new());
         let hub = lab.start_hub("hub", &relay.hub_config());
         relay.forward_to(hub.address);
@@ -38,14 +38,14 @@ impl Scene {
         let limits = r#"fleet { template_directories = ["$LAB/out"] commands = { crash = "kill -9 $PPID" } }"#;
         let site = lab.start("site", unique_address(), &[], &format!("{}{limits}", site_config(&[&hub], 1)));
         wait_until_converged(&hub, 0);
-        Scene { lab, relay, hub, site }
+        HubAndRelayedSite { lab, relay, hub, site }
     }
 
     fn confirm_first_revision(&mut self) {
         self.roll_out(&firewall_assignment("accept"), "-wait=1s");
         poll_until(WAIT_TIMEOUT, "complete rollout", || {
             let phase = get_json(&self.hub, "/v1/fleet/rollout")["Rollout"]["Phase"].take();
-            // A busy machine may exceed the short timeout.
+            // Resume a halted rollout, because a busy machine may exceed the rollout's short timeout.
             if phase == "halted" {
                 run(&self.hub, &["rollout", "resume"]);
             }
@@ -62,8 +62,8 @@ impl Scene {
         run(&self.hub, &[&["fleet", "apply"][..], &flags, &[&directory]].concat());
     }
 
-    /// Writes a window that stays closed for the next hours.
-    fn close_window(&self) {
+    /// Defines a maintenance window that stays closed for the next several hours.
+    fn define_closed_maintenance_window(&self) {
         let since = get_json(&self.hub, "/v1/site/shop")["Since"].take();
         let hour = (since.as_str().expect("a time")[11..13].parse::<u32>().expect("an hour") + 12) % 24;
         let (start, end) = (format!("-start={hour}:00"), format!("-end={hour}:30"));
@@ -87,9 +87,10 @@ fn has_reverted(site: &Value) -> bool {
 }
 
 #[test]
-fn a_revision_that_breaks_the_uplink_is_reverted_even_after_a_power_cut() {
-    let mut scene = Scene::start();
-    // No test connection may succeed between the rendering of the file and the cut.
+fn a_revision_is_reverted_after_breaking_the_uplink_even_if_the_agent_is_killed() {
+    let mut scene = HubAndRelayedSite::start();
+    // Block new flows first. Otherwise the site could open a test connection after it renders the file but before the
+    // test cuts the uplink.
     scene.relay.block_new_flows();
     scene.roll_out(&firewall_assignment("drop"), "-wait=1h");
     scene.lab.wait_for_file_content("out/firewall", "drop");
@@ -111,8 +112,8 @@ fn a_revision_that_breaks_the_uplink_is_reverted_even_after_a_power_cut() {
 }
 
 #[test]
-fn a_revision_that_blocks_only_new_connections_is_reverted() {
-    let scene = Scene::start();
+fn a_revision_is_reverted_if_it_blocks_only_new_connections() {
+    let scene = HubAndRelayedSite::start();
     scene.relay.block_new_flows();
     scene.roll_out(&firewall_assignment("established only"), "-wait=1h");
     let site = wait_for_json(&scene.hub, "/v1/site/shop", has_reverted);
@@ -120,16 +121,16 @@ fn a_revision_that_blocks_only_new_connections_is_reverted() {
 }
 
 #[test]
-fn a_revision_that_lets_new_connections_complete_only_their_handshake_is_reverted() {
-    let scene = Scene::start();
+fn a_revision_is_reverted_if_new_connections_stall_after_their_handshake() {
+    let scene = HubAndRelayedSite::start();
     scene.relay.stall_new_flows();
     scene.roll_out(&firewall_assignment("handshakes only"), "-wait=1h");
     wait_for_json(&scene.hub, "/v1/site/shop", has_reverted);
 }
 
 #[test]
-fn a_revision_that_crashes_the_agent_at_every_start_is_reverted() {
-    let mut scene = Scene::start();
+fn a_revision_is_reverted_if_it_crashes_the_agent_at_every_start() {
+    let mut scene = HubAndRelayedSite::start();
     scene.roll_out(r#"assignment "all" { check { id = "crash" args = ["crash"] interval = "1s" } }"#, "-wait=1h");
     let site = poll_until(WAIT_TIMEOUT, "revert", || {
         if scene.site.has_exited() {
@@ -142,9 +143,9 @@ fn a_revision_that_crashes_the_agent_at_every_start_is_reverted() {
 }
 
 #[test]
-fn a_revision_that_was_reverted_after_clean_restarts_is_applied_again() {
-    let mut scene = Scene::start();
-    // The revision must stay unconfirmed during the restarts.
+fn a_revision_is_reapplied_if_it_was_reverted_because_of_clean_restarts() {
+    let mut scene = HubAndRelayedSite::start();
+    // Block new flows, so that the revision stays unconfirmed during the restarts.
     scene.relay.block_new_flows();
     scene.roll_out(&firewall_assignment("harmless"), "-wait=1h");
     scene.lab.wait_for_file_content("out/firewall", "harmless");
@@ -163,14 +164,15 @@ fn a_revision_that_was_reverted_after_clean_restarts_is_applied_again() {
 
 #[test]
 fn a_site_retries_a_reverted_revision_only_in_its_maintenance_window() {
-    let mut scene = Scene::start();
+    let mut scene = HubAndRelayedSite::start();
     scene.relay.block_new_flows();
     scene.roll_out(&firewall_assignment("established only"), "-wait=1h");
     wait_until_converged(&scene.hub, 2);
-    scene.close_window();
+    scene.define_closed_maintenance_window();
     scene.site.wait_for_line("the site will try the revision again");
 
-    // The site repairs a local edit only after it has applied the offer that stands.
+    // Edit a key locally. The site repairs the edit only after it has applied the revision that the hub currently
+    // offers. The repaired value therefore shows which revision the site runs while the maintenance window is closed.
     run(&scene.site, &["kv", "put", "config/rule", "edited"]);
     let read_rule = || Some(read_key(&scene.site, "config/rule", "")).filter(|rule| rule != "edited");
     assert_eq!(poll_until(WAIT_TIMEOUT, "repair of the key", read_rule), "accept");
@@ -179,8 +181,8 @@ fn a_site_retries_a_reverted_revision_only_in_its_maintenance_window() {
 }
 
 #[test]
-fn an_isolated_node_restores_a_file_that_it_rendered_from_a_key() {
-    let mut scene = Scene::without_revision();
+fn an_isolated_node_reverts_a_file_that_it_rendered_from_a_kv_key() {
+    let mut scene = HubAndRelayedSite::without_revision();
     let config = r#"datacenter = "shop" fleet { template_directories = ["$LAB/out"] }"#;
     let _till = scene.lab.start("till", unique_address(), &[scene.site.address], config);
     wait_for_json(&scene.site, "/v1/catalog/node/till", Value::is_object);
@@ -197,8 +199,8 @@ fn an_isolated_node_restores_a_file_that_it_rendered_from_a_key() {
 }
 
 #[test]
-fn after_an_undo_a_site_treats_the_undone_revision_as_a_last_resort() {
-    let mut scene = Scene::start();
+fn a_site_marks_an_undone_revision_as_a_last_resort_fallback() {
+    let mut scene = HubAndRelayedSite::start();
     scene.roll_out(&firewall_assignment("wrong"), "-wait=1h");
     scene.site.wait_for_line("confirmed the revision");
     run(&scene.hub, &["rollout", "undo"]);

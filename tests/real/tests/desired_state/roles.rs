@@ -24,15 +24,17 @@ impl Hub {
         hub
     }
 
-    /// Runs a command whose name is the first two words, or three for `acl`.
+    /// Runs a CLI command with `-token` inserted after the command's name. The name is the first two words, or the
+    /// first three for an `acl` command.
     fn run(&self, token: &str, words: &[&str]) -> (bool, String) {
         let (name, arguments) = words.split_at(if words[0] == "acl" { 3 } else { 2 });
         self.agent.run_cli(&[name, &["-token", token], arguments].concat())
     }
 
     fn create_token(&self, name: &str, rules: &str) -> String {
-        allowed(self.run(ROOT_TOKEN, &["acl", "policy", "create", "-name", name, "-rules", rules]));
-        let token = allowed(self.run(ROOT_TOKEN, &["acl", "token", "create", "-policy-name", name, "-format=json"]));
+        assert_allowed(self.run(ROOT_TOKEN, &["acl", "policy", "create", "-name", name, "-rules", rules]));
+        let token =
+            assert_allowed(self.run(ROOT_TOKEN, &["acl", "token", "create", "-policy-name", name, "-format=json"]));
         let token: Value = serde_json::from_str(&token).expect("a token");
         token["SecretID"].as_str().expect("a secret").to_owned()
     }
@@ -51,12 +53,12 @@ impl Hub {
     }
 }
 
-fn price(value: &str) -> String {
+fn price_keys_block(value: &str) -> String {
     format!(r#"keys "app/" {{ values = {{ price = "{value}" }} }}"#)
 }
 
 #[track_caller]
-fn allowed((succeeded, output): (bool, String)) -> String {
+fn assert_allowed((succeeded, output): (bool, String)) -> String {
     assert!(succeeded, "{output}");
     output
 }
@@ -70,12 +72,13 @@ fn assert_denied((succeeded, output): (bool, String), reason: &str) {
 fn a_pipeline_token_can_change_only_the_items_that_its_acl_rules_allow() {
     let hub = Hub::start("deny");
     let pipeline = &hub.create_token("pipeline", PIPELINE_RULES);
-    allowed(hub.apply(ROOT_TOKEN, &[], "write", &price("1.00")));
-    allowed(hub.apply(ROOT_TOKEN, &[], "read", &price("1.00")));
-    let plan = allowed(hub.apply(pipeline, &[], "read", &(price("2.00") + r#" service { name = "till" }"#)));
+    assert_allowed(hub.apply(ROOT_TOKEN, &[], "write", &price_keys_block("1.00")));
+    assert_allowed(hub.apply(ROOT_TOKEN, &[], "read", &price_keys_block("1.00")));
+    let plan =
+        assert_allowed(hub.apply(pipeline, &[], "read", &(price_keys_block("2.00") + r#" service { name = "till" }"#)));
     assert!(plan.contains("- 1.00") && plan.contains("Stored revision 3"), "{plan}");
 
-    assert_denied(hub.apply(pipeline, &[], "deny", &price("2.00")), r#"policy "till" needs acl = "write""#);
+    assert_denied(hub.apply(pipeline, &[], "deny", &price_keys_block("2.00")), r#"policy "till" needs acl = "write""#);
     assert_denied(hub.run(pipeline, &["rollout", "start", "1"]), r#"policy "till" needs acl = "write""#);
     assert_denied(hub.run(pipeline, &["rollout", "undo"]), "");
     let leak = r#"service { name = "till" check { http = "http://127.0.0.1:1/?${secret:meter}" interval = "9s" } }"#;
@@ -84,7 +87,7 @@ fn a_pipeline_token_can_change_only_the_items_that_its_acl_rules_allow() {
         (r#"service { id = "till" name = "payments" }"#, r#"write on the service "payments""#),
         (r#"template { contents = "text" destination = "/etc/till/a" }"#, "read on all keys"),
         (leak, r#"needs acl = "write""#),
-        (price("hunter2").as_str(), "same content as a stored item"),
+        (price_keys_block("hunter2").as_str(), "same content as a stored item"),
     ] {
         assert_denied(hub.apply(pipeline, &[], "read", items), reason);
     }
@@ -97,13 +100,13 @@ fn a_pipeline_token_can_change_only_the_items_that_its_acl_rules_allow() {
     assert_eq!([pipeline.as_str(), ROOT_TOKEN].map(|token| get(&path, token).status), [403, 200]);
 
     let backup = hub.lab.path("backup.snap").display().to_string();
-    allowed(hub.run(ROOT_TOKEN, &["snapshot", "save", &backup]));
-    allowed(hub.run(ROOT_TOKEN, &["snapshot", "restore", &backup]));
-    assert_denied(hub.apply(pipeline, &[], "read", &price("3.00")), "restore");
+    assert_allowed(hub.run(ROOT_TOKEN, &["snapshot", "save", &backup]));
+    assert_allowed(hub.run(ROOT_TOKEN, &["snapshot", "restore", &backup]));
+    assert_denied(hub.apply(pipeline, &[], "read", &price_keys_block("3.00")), "restore");
 }
 
 #[test]
-fn only_a_token_that_may_assign_a_release_can_upload_its_files() {
+fn uploading_release_files_requires_permission_to_assign_a_release() {
     let hub = Hub::start("deny");
     let pipeline = hub.create_token("pipeline", PIPELINE_RULES);
     let rules = r#"fleet = "write" key_prefix "lictor-release/" { policy = "write" }"#;
@@ -123,44 +126,44 @@ fn only_a_token_that_may_assign_a_release_can_upload_its_files() {
 fn an_on_call_token_can_undo_a_rollout_unless_the_undo_restores_an_acl_policy() {
     let hub = Hub::start("deny");
     let on_call = &hub.create_token("on-call", ON_CALL_RULES);
-    let invitation = allowed(hub.run(ROOT_TOKEN, &["invite", "-site"]));
+    let invitation = assert_allowed(hub.run(ROOT_TOKEN, &["invite", "-site"]));
     let invitation = invitation.lines().next().unwrap();
     let config = format!(r#"server = true bootstrap = true datacenter = "shop" retry_join_wan = [{invitation:?}]"#);
     let site = hub.lab.start("site", unique_address(), &[], &config);
-    allowed(hub.apply(ROOT_TOKEN, &[], "write", &price("1.00")));
-    allowed(hub.apply(ROOT_TOKEN, &[], "read", &price("1.00")));
+    assert_allowed(hub.apply(ROOT_TOKEN, &[], "write", &price_keys_block("1.00")));
+    assert_allowed(hub.apply(ROOT_TOKEN, &[], "read", &price_keys_block("1.00")));
     assert_denied(hub.run(on_call, &["rollout", "undo"]), "ACL policy");
-    assert_denied(hub.apply(on_call, &[], "read", &price("0.10")), "");
+    assert_denied(hub.apply(on_call, &[], "read", &price_keys_block("0.10")), "");
     wait_for_key_value(&site, "app/price", "", "1.00");
 
-    allowed(hub.apply(ROOT_TOKEN, &["-stages=1", "-wait=1h", "-detach"], "deny", &price("0.10")));
+    assert_allowed(hub.apply(ROOT_TOKEN, &["-stages=1", "-wait=1h", "-detach"], "deny", &price_keys_block("0.10")));
     wait_for_key_value(&site, "app/price", "", "0.10");
-    allowed(hub.run(on_call, &["rollout", "pause"]));
+    assert_allowed(hub.run(on_call, &["rollout", "pause"]));
     assert_denied(hub.run(on_call, &["rollout", "resume"]), "");
-    allowed(hub.run(on_call, &["rollout", "undo"]));
+    assert_allowed(hub.run(on_call, &["rollout", "undo"]));
     wait_for_key_value(&site, "app/price", "", "1.00");
 
-    allowed(hub.apply(ROOT_TOKEN, &[], "read", &price("0.20")));
-    allowed(hub.run(on_call, &["rollout", "undo"]));
-    assert!(allowed(hub.run(on_call, &["rollout", "status"])).contains("Revision 4 was undone"));
+    assert_allowed(hub.apply(ROOT_TOKEN, &[], "read", &price_keys_block("0.20")));
+    assert_allowed(hub.run(on_call, &["rollout", "undo"]));
+    assert!(assert_allowed(hub.run(on_call, &["rollout", "status"])).contains("Revision 4 was undone"));
 }
 
 #[test]
 fn anonymous_requests_cannot_apply_or_undo_revisions_even_under_default_allow() {
     let hub = Hub::start("allow");
-    allowed(hub.apply(ROOT_TOKEN, &[], "read", &price("1.00")));
-    allowed(hub.apply(ROOT_TOKEN, &[], "read", &price("2.00")));
-    assert_denied(hub.apply("", &[], "read", &price("3.00")), "");
+    assert_allowed(hub.apply(ROOT_TOKEN, &[], "read", &price_keys_block("1.00")));
+    assert_allowed(hub.apply(ROOT_TOKEN, &[], "read", &price_keys_block("2.00")));
+    assert_denied(hub.apply("", &[], "read", &price_keys_block("3.00")), "");
     assert_denied(hub.run("", &["rollout", "start", "1"]), "");
     assert_denied(hub.run("", &["rollout", "undo"]), "");
 }
 
 #[test]
-fn the_hub_logs_an_unknown_resource_in_a_fleet_policy_and_a_site_policy() {
+fn the_hub_logs_an_unknown_acl_resource_in_both_fleet_policies_and_site_policies() {
     let mut hub = Hub::start("deny");
     let rules = r#"servce "web" { policy = "read" } key "a" { policy = "read" }"#;
-    allowed(hub.apply(ROOT_TOKEN, &[], "read", &format!(r#"policy "web" {{ rules = {rules:?} }}"#)));
+    assert_allowed(hub.apply(ROOT_TOKEN, &[], "read", &format!(r#"policy "web" {{ rules = {rules:?} }}"#)));
     hub.agent.wait_for_line(r#"ACL policy "web": "servce" is not a known resource"#);
-    allowed(hub.agent.run_cli(&["site", "policy", "write", "-token", ROOT_TOKEN, "-rules", rules, "shared"]));
+    assert_allowed(hub.agent.run_cli(&["site", "policy", "write", "-token", ROOT_TOKEN, "-rules", rules, "shared"]));
     hub.agent.wait_for_line(r#"Site policy "shared": "servce" is not a known resource"#);
 }

@@ -9,14 +9,15 @@ use std::sync::{Arc, Mutex};
 
 use real::agent::Binary;
 use real::plugins::built_component_path;
-use real::servers::mock_server;
+use real::servers::start_mock_server;
 
 use super::*;
 
 /// The prefix of every marker. A lowercase name follows the prefix.
 const MARKER_PREFIX: &str = "MARK7";
 
-/// The names of the markers that the target server must receive, which shows that their definitions have run.
+/// The names of the markers that the target server must receive. Receiving a marker shows that the definition with that
+/// marker has run.
 const MARKERS_SENT_TO_TARGET: &str = "query header body fileurl fileheader filebody pluginquery pluginheader pluginfile apiquery hubquery \
     hubfile watch hook hookenv";
 
@@ -69,7 +70,7 @@ const FLEET_ASSIGNMENT: &str = r#"assignment "all" {
 const CHECKS: [&str; 7] = ["http", "refused", "invalid", "file", "plugin", "api", "hub"];
 
 /// The API routes that are searched on both agents. The web UI reads the same routes.
-const ROUTES: &str = "agent/self agent/checks agent/services agent/service/meter agent/health/service/name/meter \
+const SEARCHED_API_ROUTES: &str = "agent/self agent/checks agent/services agent/service/meter agent/health/service/name/meter \
     agent/plugins agent/templates agent/metrics agent/metrics?format=prometheus agent/members agent/doctor agent/host \
     health/state/any health/service/meter catalog/node/site notify/status internal/ui/nodes internal/ui/services \
     internal/ui/node/site sites site/shop site/shop/agent/templates site/shop/agent/metrics site/shop/agent/plugins";
@@ -80,7 +81,7 @@ type Requests = Arc<Mutex<String>>;
 fn start_request_echo_server(status: u16) -> (SocketAddr, Requests) {
     let requests = Requests::default();
     let recorded = Arc::clone(&requests);
-    let address = mock_server(move |mut stream| {
+    let address = start_mock_server(move |mut stream| {
         let mut reader = BufReader::new(&stream);
         let head: Vec<String> =
             (&mut reader).lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
@@ -146,7 +147,7 @@ fn a_secret_appears_only_where_a_token_may_read_it() {
     wait_for_json(&hub, "/v1/site/shop", |site| site.to_string().matches("error calling parseInt").count() == 2);
 
     let mut places = BTreeMap::from([("alerts".to_owned(), alerted.lock().unwrap().clone())]);
-    for route in ROUTES.split_whitespace() {
+    for route in SEARCHED_API_ROUTES.split_whitespace() {
         let responses = [&site, &hub].map(|agent| request(agent.address, "GET", &format!("/v1/{route}"), b""));
         assert!(
             responses.iter().any(|response| [200, 503].contains(&response.status)),
@@ -167,11 +168,12 @@ fn a_secret_appears_only_where_a_token_may_read_it() {
         assert!(!text.contains(&invitation[invitation.len() - 30..]), "{place} has the invitation");
     }
 
-    // A snapshot requires `acl = "write"`, so it may contain the tokens and the desired state. It must contain no
-    // secret from the node's files.
+    // Saving a snapshot requires `acl = "write"`, so the snapshot is allowed to contain the tokens and the desired
+    // state. It must contain no secret from the node's files.
     run(&site, &["snapshot", "save", snapshot.to_str().unwrap()]);
     let found = find_markers(&unpack_archive(&snapshot));
-    // Match by prefix, because in binary data the byte after a marker may look like another letter of its name.
+    // Match by prefix, because in binary data the byte after a marker may be a letter, which then looks like part of
+    // the marker's name.
     let is_one_of = |marker: &String, names: &[&str]| names.iter().any(|name| marker.starts_with(name));
     assert!(found.iter().any(|marker| is_one_of(marker, &["root"])), "{found:?}");
     assert!(found.iter().all(|marker| is_one_of(marker, &["hubquery", "key", "root", "template"])), "{found:?}");

@@ -1,4 +1,4 @@
-//! Site names and labels as values, and the warnings of `fleet plan`.
+//! Substitution of site names and labels into values, and the warnings of `fleet plan`.
 
 use std::fs;
 
@@ -18,7 +18,7 @@ fn start_hub_and_site(lab: &Lab, config: &str) -> (Agent, Agent) {
 }
 
 /// Runs `fleet plan` on a directory whose `fleet.hcl` is `text`. Returns whether it succeeded, and its output.
-fn plan(lab: &Lab, hub: &Agent, text: &str) -> (bool, String) {
+fn run_fleet_plan(lab: &Lab, hub: &Agent, text: &str) -> (bool, String) {
     lab.write("fleet/fleet.hcl", text);
     hub.run_cli(&["fleet", "plan", &lab.path("fleet").display().to_string()])
 }
@@ -73,15 +73,15 @@ fn the_hub_withholds_a_revision_from_a_site_that_lacks_a_required_label() {
         format!(r#"assignment "all" {{ expand = true keys "c/" {{ values = {{ city = "{value}" }} }} }}"#)
     };
     let reason = r#"key "c/city": the label "city" is not set"#;
-    let (succeeded, output) = plan(&lab, &hub, &directory("${label.city}"));
+    let (succeeded, output) = run_fleet_plan(&lab, &hub, &directory("${label.city}"));
     assert!(!succeeded, "{output}");
     assert_contains(&output, &["fleet.hcl:1: 1 site (shop) cannot get", reason]);
 
     run(&hub, &["site", "label", "shop", "city=Bern"]);
     lab.apply(&hub, &directory("${label.city}"));
     wait_for_json(&hub, "/v1/site/shop", |site| site["Report"]["AppliedRevision"] == 1);
-    assert_contains(&plan(&lab, &hub, &directory("Bern")).1, &["at 0 of 1 site"]);
-    assert_contains(&plan(&lab, &hub, &directory("in ${label.city}")).1, &["    - Bern\n    + in Bern\n"]);
+    assert_contains(&run_fleet_plan(&lab, &hub, &directory("Bern")).1, &["at 0 of 1 site"]);
+    assert_contains(&run_fleet_plan(&lab, &hub, &directory("in ${label.city}")).1, &["    - Bern\n    + in Bern\n"]);
 
     run(&hub, &["site", "label", "shop", "city="]);
     assert_contains(&run(&hub, &["site", "read", "shop"]), &["withheld by the hub", reason]);
@@ -113,7 +113,7 @@ fn fleet_plan_warns_if_a_revision_exceeds_the_limits_of_an_offline_site() {
         keys "c/" {{ values = {{ large = "{}" }} }}"#,
         "x".repeat(1025)
     );
-    let (succeeded, output) = plan(&lab, &hub, &format!(r#"assignment "all" {{ {items} }}"#));
+    let (succeeded, output) = run_fleet_plan(&lab, &hub, &format!(r#"assignment "all" {{ {items} }}"#));
     assert!(succeeded && output.matches("1 site (shop) would reject this revision").count() == 3, "{output}");
     assert_contains(&output, &["\"restart\" is not in", "fleet.template_directories", "kv_max_value_size of 1024"]);
 
@@ -122,12 +122,12 @@ fn fleet_plan_warns_if_a_revision_exceeds_the_limits_of_an_offline_site() {
         r#"assignment "all" {{ template {{ destination = "$LAB/out/a" contents = "a" command = "restart" }} }}
         site "shop" {{ {permitted} }}"#
     );
-    let (succeeded, output) = plan(&lab, &hub, &overridden);
+    let (succeeded, output) = run_fleet_plan(&lab, &hub, &overridden);
     assert!(succeeded && !output.contains("would reject"), "{output}");
 }
 
 #[test]
-fn a_plan_warns_about_windows_line_endings_and_encodings_in_changed_files() {
+fn fleet_plan_warns_about_crlf_or_a_bom_or_utf_16_in_changed_files() {
     let lab = Lab::new();
     let hub = lab.start_hub("hub", "");
     let directory = r#"assignment "all" { keys "c/" { source = "files" sensitive = true } }"#;
@@ -140,7 +140,7 @@ fn a_plan_warns_about_windows_line_endings_and_encodings_in_changed_files() {
     lab.write("fleet/files/wide", "t\0e\0a\0");
     lab.write("fleet/files/Thumbs.db", "a");
     lab.write("fleet/files/Desktop.ini", "a");
-    let (succeeded, output) = plan(&lab, &hub, directory);
+    let (succeeded, output) = run_fleet_plan(&lab, &hub, directory);
     assert!(succeeded && ["Thumbs", "Desktop", "unchanged"].iter().all(|name| !output.contains(name)), "{output}");
     assert_contains(
         &output,

@@ -1,20 +1,20 @@
-//! What `rollout undo` tells the operator.
+//! The messages that `rollout undo` prints for the operator.
 
 use super::*;
 
-fn price(value: &str) -> String {
+fn price_assignment(value: &str) -> String {
     format!(r#"assignment "all" {{ expand = true keys "config/" {{ values = {{ price = "{value}" }} }} }}"#)
 }
 
 #[test]
-fn an_undo_names_the_sites_that_lack_a_label_of_the_previous_revision() {
+fn an_undo_lists_the_sites_that_lack_a_label_required_by_the_previous_revision() {
     let lab = Lab::new();
     let hub = lab.start_hub("hub", "");
     let site = lab.start("site", unique_address(), &[], &site_config(&[&hub], 1));
     wait_for_json(&hub, "/v1/site/shop", |site| site["Status"] == "online");
     run(&hub, &["site", "label", "shop", "price=1"]);
-    lab.apply(&hub, &price("${label.price}"));
-    lab.apply(&hub, &price("wrong"));
+    lab.apply(&hub, &price_assignment("${label.price}"));
+    lab.apply(&hub, &price_assignment("wrong"));
     wait_until_converged(&hub, 2);
     run(&hub, &["site", "label", "shop", "price="]);
 
@@ -29,11 +29,11 @@ fn an_undo_names_the_sites_that_lack_a_label_of_the_previous_revision() {
 }
 
 #[test]
-fn an_undo_of_the_first_revision_says_how_to_get_the_items_back() {
+fn undoing_the_first_revision_prints_how_to_restore_its_items() {
     let lab = Lab::new();
     let hub = lab.start_hub("hub", "");
     let site = lab.start("site", unique_address(), &[], &site_config(&[&hub], 1));
-    lab.apply(&hub, &price("1"));
+    lab.apply(&hub, &price_assignment("1"));
     wait_until_converged(&hub, 1);
 
     let output = run(&hub, &["rollout", "undo"]);
@@ -44,12 +44,12 @@ fn an_undo_of_the_first_revision_says_how_to_get_the_items_back() {
 }
 
 #[test]
-fn a_second_undo_says_that_nothing_changed_and_how_to_go_further_back() {
+fn a_second_undo_changes_nothing_and_prints_how_to_reach_an_older_revision() {
     let lab = Lab::new();
     let hub = lab.start_hub("hub", "");
     site_config(&[&hub], 1);
     for value in ["good", "bad", "worse"] {
-        lab.apply(&hub, &price(value));
+        lab.apply(&hub, &price_assignment(value));
     }
     assert!(run(&hub, &["rollout", "undo"]).contains("Revision 3 was undone"));
     let output = run(&hub, &["rollout", "undo"]);

@@ -43,7 +43,7 @@ impl Drop for Responder {
 }
 
 #[test]
-fn devices_that_announce_themselves_become_services_until_they_leave() {
+fn mdns_devices_are_registered_as_services_until_they_leave() {
     let (network, folder) = (Network::with_hosts(2), tempfile::tempdir().unwrap());
     let (host, device) = (network.host(0), network.host(1));
     let _printer_port = device.listen(631).unwrap();
@@ -93,7 +93,7 @@ fn devices_that_announce_themselves_become_services_until_they_leave() {
 }
 
 #[test]
-fn a_missing_grant_or_interface_is_named_in_the_error() {
+fn an_mdns_error_names_the_missing_multicast_grant_or_interface_setting() {
     let network = Network::with_hosts(1);
     for (flags, expected) in [
         (&[][..], r#"add "224.0.0.251:5353" to allow.multicast"#),

@@ -31,7 +31,7 @@ fn add_second_link(first: &Host, second: &Host) -> Host {
 }
 
 #[test]
-fn browsing_one_interface_returns_no_devices_of_another() {
+fn browsing_an_interface_returns_only_the_devices_on_that_interface() {
     let (network, folder) = (Network::with_hosts(3), tempfile::tempdir().unwrap());
     let host = network.host(0);
     let devices = [("eth0", network.host(1).clone()), ("eth1", add_second_link(host, network.host(2)))];
@@ -68,7 +68,7 @@ fn browsing_one_interface_returns_no_devices_of_another() {
 }
 
 #[test]
-fn a_device_that_sends_a_malformed_record_is_found() {
+fn a_device_is_discovered_even_if_it_sends_a_malformed_record() {
     let network = Network::with_hosts(2);
     let (host, device) = (network.host(0), network.host(1));
     let record = |name: &[u8], record_type: u8, data: &[u8]| {

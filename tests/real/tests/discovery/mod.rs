@@ -32,7 +32,7 @@ impl Lab {
         lab
     }
 
-    /// Writes the configuration. `block` is the rest of the `discover` block, or `None` for no block.
+    /// Writes the configuration. `block` holds extra settings for the `discover` block. `None` omits that block.
     fn configure(&self, block: Option<&str>, more: &str) {
         let folder = self.folder.path().display();
         let block = block.map(|block| {
@@ -78,8 +78,8 @@ impl Lab {
         self.wait("/v1/agent/discovery", |all| is_wanted(&all[0]))[0].take()
     }
 
-    /// Waits until a successful run has started and ended.
-    fn wait_for_run(&self) {
+    /// Waits for a successful discovery run that starts after this call.
+    fn wait_for_discovery_run(&self) {
         for _ in 0..2 {
             let last = get(self.address, "/v1/agent/discovery")[0]["LastSuccessMs"].take();
             self.wait_for_status(|status| status["LastSuccessMs"] != last);
@@ -105,7 +105,7 @@ fn json_array_len(list: &Value) -> usize {
 }
 
 #[test]
-fn a_discovered_device_stays_registered_until_it_is_missing_for_the_grace_period() {
+fn a_discovered_device_is_deregistered_only_after_the_grace_period() {
     let (lab, device) = (Lab::new(), start_fixed_http_server("200 OK", r#"{"ok": 1}"#));
     let checks = r#"
         check { tcp = "${address}:${port}" interval = "1s" }
@@ -133,9 +133,9 @@ fn a_discovered_device_stays_registered_until_it_is_missing_for_the_grace_period
     };
     let before = written();
     lab.set_reported_devices(&json!([camera_device("a", device)]));
-    lab.wait_for_run();
+    lab.wait_for_discovery_run();
     reload(&agent);
-    lab.wait_for_run();
+    lab.wait_for_discovery_run();
     assert_eq!(written(), before);
     lab.wait_for_status(|status| status["Services"] == 2 && status["Missing"] == 1);
 
@@ -180,7 +180,7 @@ fn a_failed_discovery_run_is_reported_and_removes_no_services() {
     assert_eq!(lab.local_ids(), ["discover:lan:b"]);
     assert!(!agent.run_cli(&["doctor"]).1.contains("Discoverer"));
 
-    // The block is removed while the agent is down.
+    // Remove the `discover` block while the agent is down.
     agent.kill();
     lab.configure(None, "");
     let _agent = lab.start();
@@ -188,7 +188,7 @@ fn a_failed_discovery_run_is_reported_and_removes_no_services() {
 }
 
 #[test]
-fn discovered_services_that_are_not_allowed_are_rejected_and_listed_in_the_status() {
+fn a_disallowed_service_is_rejected_and_listed_in_the_discovery_status() {
     let lab = Lab::new();
     let operator = r#"service { id = "discover:lan:taken" name = "db" port = 5432 }"#;
     lab.configure(Some(r#"allow { services = ["c*", "d*"] addresses = ["127.0.0.1"] } grace_period = "0s""#), operator);
@@ -210,7 +210,7 @@ fn discovered_services_that_are_not_allowed_are_rejected_and_listed_in_the_statu
     assert_eq!(lab.local_ids(), ["discover:lan:good", "discover:lan:taken"]);
     assert!(agent.run_cli(&["doctor"]).1.contains("Discoverer lan did not register 5 of its results"));
 
-    // A narrower `allow` rule applies even while the plugin fails.
+    // A narrower `allow` rule takes effect even while the plugin is failing.
     lab.break_plugin();
     lab.configure(Some(r#"allow { services = ["door"] addresses = ["127.0.0.1"] }"#), operator);
     reload(&agent);

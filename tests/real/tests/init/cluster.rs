@@ -5,27 +5,30 @@ use std::collections::BTreeMap;
 use real::machines::{Internet, Machine};
 use real::readme;
 
-use super::{assert_closed_to_anonymous_callers, installed_image, kill_agent, wait_for, wait_for_clean_doctor};
+use super::{
+    assert_closed_to_anonymous_callers, installed_image, kill_agent, retry_script_until_success, wait_for_clean_doctor,
+};
 
-const PAGE: &str = include_str!("../../../../docs/security.md");
+const SECURITY_PAGE: &str = include_str!("../../../../docs/security.md");
 
 #[test]
-fn three_servers_and_a_client_take_one_invite_and_one_init_each() {
+fn the_documented_example_sets_up_three_servers_and_a_client_with_invite_and_init() {
     let (internet, image) = (Internet::with_names(&[]), installed_image());
     let names = ["server1", "server2", "server3", "client1"].into_iter().zip(2..);
     let machines: BTreeMap<_, _> =
         names.map(|(name, number)| (name, internet.add(Machine::boot(name, Some(&image)), number))).collect();
     let (server1, server2, client1) = (&machines["server1"], &machines["server2"], &machines["client1"]);
 
-    // The operator copies the variables from the first server.
-    let (example, _) = PAGE.split_once("\n## Without init").expect("the second example");
+    // Pass the first server's shell variables to each code block. An operator would copy them to the other machines by
+    // hand.
+    let (example, _) = SECURITY_PAGE.split_once("\n## Without init").expect("the second example");
     for block in readme::blocks(example).iter().filter(|block| block.language == "sh") {
         let variables = server1.expect(r#"export -p | grep -E ' (SERVER|CLIENT|WEB_)' || true"#);
         let name = block.text.lines().next().unwrap().trim_start_matches("# ");
         machines[name].expect(&format!("{variables}\nset -a\n{}", block.text));
     }
-    wait_for(server1, "[ $(lictor operator raft list-peers | grep -c ' true ') = 3 ]");
-    wait_for(server1, "lictor catalog services | grep web");
+    retry_script_until_success(server1, "[ $(lictor operator raft list-peers | grep -c ' true ') = 3 ]");
+    retry_script_until_success(server1, "lictor catalog services | grep web");
     server1.expect("lictor kv put config/a 1");
     for machine in machines.values() {
         wait_for_clean_doctor(machine);
@@ -43,18 +46,20 @@ fn three_servers_and_a_client_take_one_invite_and_one_init_each() {
         assert!(!machine.expect("cat /etc/lictor.d/*").contains("lictor-invitation"), "{}", machine.name);
     }
 
-    // The client's invitation listed only the first server.
+    // The client must be able to restart while the first server is down, although the client's invitation listed only
+    // that server.
     let token = server1.expect("cat /etc/lictor.d/management.token");
     kill_agent(server1);
     client1.expect(
         "id=$(cat /var/lib/lictor/agent.pid); kill -INT $id; while grep -qs . /proc/$id/cmdline; do sleep 0.1; done",
     );
     assert!(client1.expect("lictor init -start").contains("already initialized as a client agent"));
-    wait_for(client1, &format!("lictor kv get -token={token} config/a"));
+    retry_script_until_success(client1, &format!("lictor kv get -token={token} config/a"));
 
-    // The first server returns to its cluster. With an empty disk, it does not form a second one.
+    // The first server rejoins its cluster. If its data directory is empty, `init` fails instead of forming a second
+    // cluster.
     server1.expect("lictor init -start");
-    wait_for(server1, "lictor kv get config/a");
+    retry_script_until_success(server1, "lictor kv get config/a");
     kill_agent(server1);
     let error = server1.expect("rm -r /var/lib/lictor/*; ! lictor init -start 2>&1");
     assert!(error.contains("lacks the data that belongs to it"), "{error}");

@@ -2,7 +2,7 @@
 
 use real::machines::{Internet, Machine};
 
-use super::{USE_MANAGEMENT_TOKEN, installed_image, wait_for};
+use super::{USE_MANAGEMENT_TOKEN_COMMAND, installed_image, retry_script_until_success};
 
 /// Lists every file and directory that `init` may touch, with the files' checksums.
 fn disk_state(machine: &Machine) -> String {
@@ -20,18 +20,18 @@ fn assert_fails_cleanly(machine: &Machine, command: &str, expected: &str) {
 }
 
 #[test]
-fn a_bad_invitation_or_an_unreachable_hub_leaves_nothing_behind() {
+fn init_leaves_the_disk_unchanged_if_the_invitation_is_bad_or_the_hub_is_unreachable() {
     let (internet, image) = (Internet::with_names(&[]), installed_image());
     let hub = internet.add(Machine::boot("hub1", Some(&image)), 2);
     let host = internet.add(Machine::boot("shop-1", Some(&image)), 3);
-    hub.expect(&format!("lictor init -start -datacenter=hub; {USE_MANAGEMENT_TOKEN}"));
+    hub.expect(&format!("lictor init -start -datacenter=hub; {USE_MANAGEMENT_TOKEN_COMMAND}"));
     let invite = |flags: &str| hub.expect(&format!("lictor invite {flags}"));
     let fails = |flags: &str, expected: &str| assert_fails_cleanly(&host, &format!("lictor init {flags}"), expected);
 
     let (expiring_site, expiring_client) = (invite("-site -ttl=1s"), invite("-ttl=1s"));
     let (site, client, canceled) = (invite("-site -names=shop-*"), invite(""), invite("-site"));
     hub.expect(&format!("lictor invite cancel {canceled}"));
-    wait_for(&hub, "[ $(lictor invite list | wc -l) = 3 ]");
+    retry_script_until_success(&hub, "[ $(lictor invite list | wc -l) = 3 ]");
     fails("-join=", "-join is empty");
     fails("-join=10.88.0.2", "must start with");
     fails(&site, "init takes only flags");
@@ -50,7 +50,7 @@ fn a_bad_invitation_or_an_unreachable_hub_leaves_nothing_behind() {
     fails(&format!("-join={}", invite("-site -address=10.88.0.2:9")), "could not reach the hub");
     fails(&format!("-join={}", invite("-site -address=unknown.example.com")), "could not reach the hub");
 
-    // None of these may use up the invitation.
+    // None of the following failures may use up the invitation.
     host.expect("mount -t tmpfs -o ro tmpfs /srv");
     fails(&format!("-join={client} -config-dir=/srv/x"), "could not write /srv/x");
     fails(&format!("-join={client} -config-dir=/etc/lictor.d/x -data-dir=/srv/x"), "could not write /srv/x");
@@ -63,11 +63,11 @@ fn a_bad_invitation_or_an_unreachable_hub_leaves_nothing_behind() {
 
     let (start, end) = client.split_at(60);
     host.expect(&format!("printf '\\xef\\xbb\\xbf\"%s\\r\\n  %s\"\\r\\n' {start} {end} >invitation"));
-    // The invitation stays until the service is enabled, so that the first-boot service tries again.
+    // `init` keeps the invitation file until the systemd service is enabled, so that the first-boot service can retry.
     host.expect("mkdir -p /run/systemd/system /etc/systemd/system; touch /etc/systemd/system/lictor.service");
     host.expect("! lictor init -start -join-file=invitation || exit 1; [ -e invitation ]; rm -r /run/systemd");
     host.expect("lictor init -start -join-file=invitation; [ ! -e invitation ]");
-    wait_for(&hub, "lictor catalog nodes | grep shop-1");
+    retry_script_until_success(&hub, "lictor catalog nodes | grep shop-1");
 }
 
 #[test]
@@ -76,7 +76,7 @@ fn init_never_replaces_a_cluster_or_joins_an_unsecured_one() {
     let [first, manual] =
         [("first", 2), ("manual", 3)].map(|(name, at)| internet.add(Machine::boot(name, Some(&image)), at));
     manual.expect("lictor agent -server -bootstrap -config-dir=/etc/lictor.d &>agent.log &");
-    wait_for(&manual, "lictor kv put key value");
+    retry_script_until_success(&manual, "lictor kv put key value");
     let unsecured = manual.expect("lictor invite");
     assert_fails_cleanly(&first, &format!("lictor init -join={unsecured}"), "lacks its own default-deny ACLs");
     let error = manual.expect("! lictor init 2>&1; [ ! -e /etc/lictor.d/management.token ]; lictor kv get key");
@@ -84,7 +84,7 @@ fn init_never_replaces_a_cluster_or_joins_an_unsecured_one() {
 
     let printed = first.expect("lictor init");
     assert!(
-        printed.contains(USE_MANAGEMENT_TOKEN) && printed.contains("lictor agent -config-dir=/etc/lictor.d"),
+        printed.contains(USE_MANAGEMENT_TOKEN_COMMAND) && printed.contains("lictor agent -config-dir=/etc/lictor.d"),
         "{printed}"
     );
     assert!(!printed.contains(&first.expect("cat /etc/lictor.d/management.token")));
@@ -94,21 +94,21 @@ fn init_never_replaces_a_cluster_or_joins_an_unsecured_one() {
     assert_eq!(disk_state(&first), before);
     assert_fails_cleanly(&first, "lictor init -datacenter=other", "already initialized in datacenter dc1");
     assert_fails_cleanly(&first, &format!("lictor init -join={unsecured}"), "already initialized in datacenter dc1");
-    first.expect(&format!("lictor init -start; {USE_MANAGEMENT_TOKEN}; lictor kv put key value"));
+    first.expect(&format!("lictor init -start; {USE_MANAGEMENT_TOKEN_COMMAND}; lictor kv put key value"));
     first.expect("id=$(cat /var/lib/lictor/agent.pid); lictor init -start | grep \"process $id \"; lictor kv get key");
 }
 
 #[test]
-fn init_continues_after_an_interruption_that_used_up_the_invitation() {
+fn an_interrupted_init_can_be_rerun_even_though_its_invitation_is_used_up() {
     let (internet, image) = (Internet::with_names(&[]), installed_image());
     let hub = internet.add(Machine::boot("hub1", Some(&image)), 2);
-    hub.expect(&format!("lictor init -start -datacenter=hub; {USE_MANAGEMENT_TOKEN}"));
+    hub.expect(&format!("lictor init -start -datacenter=hub; {USE_MANAGEMENT_TOKEN_COMMAND}"));
     for (name, number, flags, listing) in [("client1", 3, "", "catalog nodes"), ("shop-1", 4, "-site", "site list")] {
         let host = internet.add(Machine::boot(name, Some(&image)), number);
         let init = format!("lictor init -join={}", hub.expect(&format!("lictor invite {flags}")));
-        // This is the state after a power cut just before the last rename.
+        // Undo the last file rename that `init` performs, to simulate a power cut just before that rename.
         host.expect(&format!("{init}; mv /etc/lictor.d/init.hcl{{,.new}}; {init} -start"));
-        wait_for(&hub, &format!("lictor {listing} | grep {name} | grep -v 'offline\\|pending'"));
+        retry_script_until_success(&hub, &format!("lictor {listing} | grep {name} | grep -v 'offline\\|pending'"));
     }
 }
 
@@ -118,7 +118,9 @@ fn a_pinned_release_key_survives_a_repeated_init() {
     let [hub, pinned, plain] = [("hub1", 2), ("shop-1", 3), ("shop-2", 4)]
         .map(|(name, at)| internet.add(Machine::boot(name, Some(&image)), at));
     let offer = "pass -release-key";
-    assert!(!hub.expect(&format!("lictor init -start -datacenter=hub; {USE_MANAGEMENT_TOKEN}")).contains(offer));
+    assert!(
+        !hub.expect(&format!("lictor init -start -datacenter=hub; {USE_MANAGEMENT_TOKEN_COMMAND}")).contains(offer)
+    );
     let init = format!("lictor init -join={}", hub.expect("lictor invite -site -uses=2"));
     assert!(plain.expect(&init).contains(offer));
 

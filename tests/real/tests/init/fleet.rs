@@ -1,14 +1,16 @@
-//! A hub, shops behind NAT and their tills, all from one disk image. `SHOPS` sets the number of shops.
+//! A fleet with a hub and several shops behind NAT. Each shop has a server and a till (a point-of-sale client agent).
+//! All machines boot from one disk image. `SHOPS` sets the number of shops.
 
 use real::machines::{Image, Internet, Lan, Machine};
 
 use super::{
-    USE_MANAGEMENT_TOKEN, assert_closed_to_anonymous_callers, installed_image, wait_for, wait_for_clean_doctor,
+    USE_MANAGEMENT_TOKEN_COMMAND, assert_closed_to_anonymous_callers, installed_image, retry_script_until_success,
+    wait_for_clean_doctor,
 };
 
-const JOIN: &str = "lictor init -start -join-file=/etc/lictor.d/invitation";
+const JOIN_COMMAND: &str = "lictor init -start -join-file=/etc/lictor.d/invitation";
 
-const FLEET: &str = r#"
+const FLEET_ASSIGNMENT: &str = r#"
 assignment "shops" {
   keys "config/" { values = { a = "REVISION" } }
   policy "pos" { rules = "key_prefix \"config/\" { policy = \"read\" }" }
@@ -24,7 +26,7 @@ assignment "shops" {
   }
 }"#;
 
-struct Shop {
+struct SiteMachines {
     name: String,
     server: Machine,
     till: Machine,
@@ -33,21 +35,22 @@ struct Shop {
 
 fn start_server(lan: &Lan, image: &Image, name: &str, number: u8) -> (Machine, String) {
     let server = lan.add(Machine::boot(name, Some(image)), number);
-    let printed = server.expect(JOIN);
+    let printed = server.expect(JOIN_COMMAND);
     (server, printed)
 }
 
 fn apply(hub: &Machine, revision: &str) {
     std::fs::create_dir_all(hub.home().join("fleet")).expect("the directory is writable");
-    std::fs::write(hub.home().join("fleet/fleet.hcl"), FLEET.replace("REVISION", revision))
+    std::fs::write(hub.home().join("fleet/fleet.hcl"), FLEET_ASSIGNMENT.replace("REVISION", revision))
         .expect("the directory is writable");
     hub.expect("lictor fleet apply -detach fleet");
 }
 
-/// Waits until the till's application has the revision, and can read its keys with the token from the hub's template.
+/// Waits until the hub's template has rendered `revision` on the till, and the token in the rendered file can read that
+/// revision from the key `config/a`.
 fn wait_for_revision(till: &Machine, revision: &str) {
     let read = "( . /var/lib/lictor-files/pos.env; echo $A $(lictor kv get -token=$TOKEN config/a) )";
-    wait_for(till, &format!("[ \"$( {read} )\" = '{revision} {revision}' ]"));
+    retry_script_until_success(till, &format!("[ \"$( {read} )\" = '{revision} {revision}' ]"));
 }
 
 /// Searches the machine's files for the invitation, as text and as the bytes of its secret.
@@ -61,12 +64,12 @@ fn assert_has_no_copy_of(machine: &Machine, invitation: &str) {
 }
 
 #[test]
-fn a_hub_its_shops_and_their_tills_come_from_one_image() {
+fn a_hub_and_its_sites_and_their_clients_can_be_set_up_from_one_disk_image() {
     let count: u8 = std::env::var("SHOPS").map_or(2, |count| count.parse().unwrap());
     let (internet, installed) = (Internet::with_names(&[("hub.example.com", 2)]), installed_image());
     let hubs = [2, 3, 4].map(|number| internet.add(Machine::boot(&format!("hub{number}"), Some(&installed)), number));
     let hub = &hubs[0];
-    hub.expect(&format!("lictor init -start -datacenter=hub -address=hub.example.com; {USE_MANAGEMENT_TOKEN}"));
+    hub.expect(&format!("lictor init -start -datacenter=hub -address=hub.example.com; {USE_MANAGEMENT_TOKEN_COMMAND}"));
     for other in &hubs[1..] {
         other.expect(&format!("lictor init -start -join={}", hub.expect("lictor invite -server")));
         other.expect("grep hub.example.com /etc/lictor.d/init.hcl");
@@ -81,41 +84,41 @@ fn a_hub_its_shops_and_their_tills_come_from_one_image() {
         let (name, lan) = (format!("shop-{number}"), internet.add_lan(10 + number));
         let (server, _) = start_server(&lan, &image, &name, 2);
         let till = lan.add(Machine::boot("till-1", Some(&image)), 3);
-        till.expect(&format!("{JOIN} -role=client -hcl='node_meta {{ role = \"till\" }}'"));
-        Shop { name, server, till, lan }
+        till.expect(&format!("{JOIN_COMMAND} -role=client -hcl='node_meta {{ role = \"till\" }}'"));
+        SiteMachines { name, server, till, lan }
     };
-    let mut shops: Vec<Shop> = (1..=count).map(start_shop).collect();
+    let mut shops: Vec<SiteMachines> = (1..=count).map(start_shop).collect();
     apply(hub, "one");
-    for Shop { name, server, till, .. } in &shops {
+    for SiteMachines { name, server, till, .. } in &shops {
         wait_for_revision(till, "one");
-        wait_for(hub, &format!("lictor catalog services -datacenter={name} | grep pos"));
+        retry_script_until_success(hub, &format!("lictor catalog services -datacenter={name} | grep pos"));
         for machine in [server, till] {
             wait_for_clean_doctor(machine);
             assert_closed_to_anonymous_callers(machine);
             assert_has_no_copy_of(machine, &invitation);
         }
     }
-    wait_for(hub, &format!("[ $(lictor site list | grep online | grep -cw passing) = {count} ]"));
+    retry_script_until_success(hub, &format!("[ $(lictor site list | grep online | grep -cw passing) = {count} ]"));
     for machine in &hubs {
         wait_for_clean_doctor(machine);
         assert_closed_to_anonymous_callers(machine);
     }
-    let secrets = |shop: &Shop| shop.server.expect("grep -o '\".*\"' /etc/lictor.d/init-secrets.hcl");
+    let secrets = |shop: &SiteMachines| shop.server.expect("grep -o '\".*\"' /etc/lictor.d/init-secrets.hcl");
     assert!(secrets(&shops[0]).lines().all(|secret| !secrets(&shops[1]).contains(secret)));
 
     // A host without the invitation is not admitted, although it is on the shop's network.
-    let Shop { name, server, till, lan } = shops.remove(0);
+    let SiteMachines { name, server, till, lan } = shops.remove(0);
     let visitor = lan.add(Machine::boot("visitor", Some(&installed)), 9);
     let sites_only = hub.expect("lictor invite -site");
     let error = visitor.expect(&format!("! lictor init -role=client -join={sites_only} 2>&1"));
     assert!(error.contains("the invitation admits no client agents"), "{error}");
 
-    // The shop's server is replaced, and gets another address. Its till returns by itself.
+    // Replace the shop's server with one at another address. The shop's till reconnects automatically.
     drop(server);
     let (_replacement, printed) = start_server(&lan, &image, &name, 4);
     assert!(printed.contains(&format!("lictor site replace {name}")), "{printed}");
     hub.expect(&format!("lictor site replace {name}"));
     apply(hub, "two");
     wait_for_revision(&till, "two");
-    wait_for(hub, &format!("lictor catalog services -datacenter={name} | grep pos"));
+    retry_script_until_success(hub, &format!("lictor catalog services -datacenter={name} | grep pos"));
 }

@@ -2,10 +2,11 @@
 
 use real::machines::{Internet, Machine};
 
-use super::{USE_MANAGEMENT_TOKEN, installed_image, wait_for};
+use super::{USE_MANAGEMENT_TOKEN_COMMAND, installed_image, retry_script_until_success};
 
-/// Starts `sshd` with the key in `$KEY`. Unpacking its package creates neither its user nor its directory.
-const START_SSHD: &str = r#"
+/// Starts `sshd` and authorizes the key in `$KEY`. The script first creates the `sshd` user and `/run/sshd`, because
+/// unpacking the OpenSSH package creates neither.
+const START_SSHD_SCRIPT: &str = r#"
     id sshd || echo 'sshd:x:990:65534::/run/sshd:/usr/sbin/nologin' >>/etc/passwd
     echo 'repair:x:991:65534::/:/bin/sh' >>/etc/passwd
     mkdir -m 755 /run/sshd
@@ -16,7 +17,7 @@ const START_SSHD: &str = r#"
       -o StrictModes=no -o Port=22 -o Port=2222
 "#;
 
-fn ssh(port: u16) -> String {
+fn forwarded_ssh_command(port: u16) -> String {
     format!(
         "ssh -F /dev/null -i key -p {port} -o BatchMode=yes -o StrictHostKeyChecking=no \
          -o UserKnownHostsFile=/dev/null -o ProxyCommand='lictor site forward shop-1 %h:%p' repair@till-1 uname -n"
@@ -24,10 +25,10 @@ fn ssh(port: u16) -> String {
 }
 
 #[test]
-fn openssh_logs_in_to_a_till_behind_nat() {
+fn openssh_can_log_in_to_a_site_node_behind_nat() {
     let (internet, image) = (Internet::with_names(&[("hub.example.com", 2)]), installed_image());
     let (hub, lan) = (internet.add(Machine::boot("hub", Some(&image)), 2), internet.add_lan(10));
-    hub.expect(&format!("lictor init -start -datacenter=hub -address=hub.example.com; {USE_MANAGEMENT_TOKEN}"));
+    hub.expect(&format!("lictor init -start -datacenter=hub -address=hub.example.com; {USE_MANAGEMENT_TOKEN_COMMAND}"));
     let join =
         format!("lictor init -start -join={}", hub.expect("lictor invite -site -uses=2 -clients=4 -names='shop-*'"));
     let server = lan.add(Machine::boot("shop-1", Some(&image)), 2);
@@ -35,11 +36,11 @@ fn openssh_logs_in_to_a_till_behind_nat() {
     let till = lan.add(Machine::boot("till-1", Some(&image)), 3);
     till.expect(&format!("{join} -role=client"));
     let key = hub.expect("ssh-keygen -q -t ed25519 -N '' -f key; cat key.pub");
-    till.expect(&format!("KEY='{key}'\n{START_SSHD}"));
+    till.expect(&format!("KEY='{key}'\n{START_SSHD_SCRIPT}"));
 
-    wait_for(&hub, &format!("[ \"$({})\" = till-1 ]", ssh(22)));
+    retry_script_until_success(&hub, &format!("[ \"$({})\" = till-1 ]", forwarded_ssh_command(22)));
 
-    let unlisted = hub.expect(&format!("! {} 2>&1", ssh(2222)));
+    let unlisted = hub.expect(&format!("! {} 2>&1", forwarded_ssh_command(2222)));
     assert!(unlisted.contains("not listed in fleet.forward"), "{unlisted}");
     let weak = "0d5c2a1e-3f4b-4c6d-8e7f-9a0b1c2d3e4f";
     hub.expect(&format!(
@@ -47,6 +48,6 @@ fn openssh_logs_in_to_a_till_behind_nat() {
            lictor acl token create -policy-name=weak -secret={weak}
            echo {weak} >weak.token"#
     ));
-    let denied = hub.expect(&format!("! CONSUL_HTTP_TOKEN_FILE=weak.token {} 2>&1", ssh(22)));
+    let denied = hub.expect(&format!("! CONSUL_HTTP_TOKEN_FILE=weak.token {} 2>&1", forwarded_ssh_command(22)));
     assert!(denied.contains("the token needs forward"), "{denied}");
 }

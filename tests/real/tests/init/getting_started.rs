@@ -11,7 +11,7 @@ use real::readme;
 
 use super::TIMEOUT;
 
-const PAGE: &str = include_str!("../../../../docs/getting-started.md");
+const GETTING_STARTED_PAGE: &str = include_str!("../../../../docs/getting-started.md");
 
 /// Counts the commands of a script, without the lines of its here-documents.
 fn count_commands(script: &str) -> usize {
@@ -46,7 +46,7 @@ fn receive_alerts(listener: TcpListener) -> mpsc::Receiver<String> {
 }
 
 #[test]
-fn ten_commands_lead_to_a_secured_hub_a_site_a_script_check_an_alert_and_a_rollout() {
+fn the_getting_started_guide_works_as_printed_in_at_most_ten_commands() {
     let internet = Internet::with_names(&[("hub.example.com", 2), ("alerts.example.com", 3)]);
     let (hub, receiver) =
         (internet.add(Machine::boot("hub1", None), 2), internet.add(Machine::boot("alerts", None), 3));
@@ -65,7 +65,7 @@ fn ten_commands_lead_to_a_secured_hub_a_site_a_script_check_an_alert_and_a_rollo
         }
     });
 
-    let blocks = readme::blocks(PAGE);
+    let blocks = readme::blocks(GETTING_STARTED_PAGE);
     let scripts = || blocks.iter().filter(|block| block.language == "sh");
     assert!(scripts().map(|block| count_commands(&block.text)).sum::<usize>() <= 10);
     let (mut invitation, mut output) = (String::new(), String::new());
@@ -75,7 +75,7 @@ fn ten_commands_lead_to_a_secured_hub_a_site_a_script_check_an_alert_and_a_rollo
             continue;
         }
         let machine = if block.text.starts_with("# On the hub") { &hub } else { &site };
-        // The reader pastes the invitation.
+        // Replace the placeholder with the invitation, as a reader of the guide would.
         output = machine.expect(&format!("exec 2>&1\n{}", block.text.replace("INVITATION", &invitation)));
         invitation.extend(output.lines().filter(|line| line.starts_with("lictor-invitation:")));
     }

@@ -12,10 +12,10 @@ use std::time::Duration;
 use real::machines::{Image, Machine, make_release};
 use real::pool::poll_until;
 
-/// Long enough for many unoptimized agents that share two cores.
+/// The timeout for each wait. It allows for many unoptimized agents that share two cores.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-const USE_MANAGEMENT_TOKEN: &str = "export CONSUL_HTTP_TOKEN_FILE=/etc/lictor.d/management.token";
+const USE_MANAGEMENT_TOKEN_COMMAND: &str = "export CONSUL_HTTP_TOKEN_FILE=/etc/lictor.d/management.token";
 
 /// Returns the disk of a machine on which `install.sh` has run.
 fn installed_image() -> Image {
@@ -26,7 +26,7 @@ fn installed_image() -> Image {
 }
 
 /// Repeats a script until it succeeds. Shows its last output if it never does.
-fn wait_for(machine: &Machine, script: &str) {
+fn retry_script_until_success(machine: &Machine, script: &str) {
     let what = format!("success of `{script}` on {}", machine.name);
     let wait = || {
         poll_until(TIMEOUT, &what, || {
@@ -40,8 +40,8 @@ fn wait_for(machine: &Machine, script: &str) {
 }
 
 fn wait_for_clean_doctor(machine: &Machine) {
-    // The disk belongs to the host of the test.
-    wait_for(machine, "lictor doctor -skip=disk -token-file=/etc/lictor.d/agent.token");
+    // Skip the disk check, because the disk belongs to the host that runs the test.
+    retry_script_until_success(machine, "lictor doctor -skip=disk -token-file=/etc/lictor.d/agent.token");
 }
 
 /// Checks that a caller without a token can neither read nor write. The datacenter must have the key `config/a`.

@@ -12,18 +12,18 @@ use real::tools::target_dir;
 
 use super::{read, task_pages};
 
-/// Shell functions that set up what a page assumes.
+/// Shell functions that set up the prerequisites of each page.
 const FIXTURES: &str = include_str!("fixtures.sh");
 
 /// The line that is printed before each block, to split the output.
 const SEPARATOR: &str = "=== next block ===";
 
 /// The time limit for a page's script. It stops a page whose `until` loop never finishes.
-const TIMEOUT: &str = "180s";
+const PAGE_SCRIPT_TIMEOUT: &str = "180s";
 
 macro_rules! pages {
     ($($test:ident: $page:literal, $fixture:literal;)*) => {
-        const TESTED: &[&str] = &[$($page),*];
+        const TESTED_PAGES: &[&str] = &[$($page),*];
         $(#[test]
         fn $test() {
             check_page_examples($page, $fixture);
@@ -65,11 +65,15 @@ pages! {
 
 #[test]
 fn every_page_with_an_example_is_tested() {
-    // These examples span several machines, so the modules `init` and `secure_example` run them.
+    // Skip two pages whose examples span several machines. The modules `init` and `secure_example` run those examples.
     for page in
         task_pages().iter().filter(|page| !["docs/getting-started.md", "docs/security.md"].contains(&page.as_str()))
     {
-        assert_eq!(TESTED.contains(&page.as_str()), !extract_examples(page).is_empty(), "update `pages!` for {page}");
+        assert_eq!(
+            TESTED_PAGES.contains(&page.as_str()),
+            !extract_examples(page).is_empty(),
+            "update `pages!` for {page}"
+        );
     }
 }
 
@@ -108,7 +112,18 @@ fn run(script: &str) -> String {
     symlink(Binary::Lictor.path(), binaries.join("lictor")).expect("a link");
     symlink(target_dir().join("plugins"), directory.path().join("target/plugins")).expect("a link");
     let done = Command::new("unshare")
-        .args(["--net", "--pid", "--fork", "--kill-child", "--mount-proc", "timeout", TIMEOUT, "bash", "-ec", script])
+        .args([
+            "--net",
+            "--pid",
+            "--fork",
+            "--kill-child",
+            "--mount-proc",
+            "timeout",
+            PAGE_SCRIPT_TIMEOUT,
+            "bash",
+            "-ec",
+            script,
+        ])
         .current_dir(&directory)
         .env_clear()
         .env("PATH", format!("{}:{}:/usr/sbin:/sbin", binaries.display(), env::var("PATH").expect("PATH is set")))
@@ -133,6 +148,6 @@ fn the_output_matcher_requires_whole_lines_in_order() {
 
 #[test]
 #[should_panic(expected = "failed: lictor members")]
-fn the_test_of_a_manual_page_fails_if_one_of_its_commands_fails() {
+fn a_page_test_fails_if_a_command_on_the_page_fails() {
     run(&format!("{FIXTURES}\nlictor members\ntrue"));
 }

@@ -40,7 +40,7 @@ fn anchors(text: &str) -> BTreeSet<String> {
     anchors
 }
 
-fn resolves(page: &str, link: &str) -> bool {
+fn link_target_exists(page: &str, link: &str) -> bool {
     let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
     let page = repository_root().join(page);
     let target = if file.is_empty() { page } else { page.with_file_name(file) };
@@ -54,7 +54,7 @@ fn resolves(page: &str, link: &str) -> bool {
 fn all_links_resolve() {
     let mut broken = Vec::new();
     for page in markdown_files() {
-        let unresolved = links(&read(&page)).into_iter().filter(|link| !resolves(&page, link));
+        let unresolved = links(&read(&page)).into_iter().filter(|link| !link_target_exists(&page, link));
         broken.extend(unresolved.map(|link| format!("{page}: {link}")));
     }
     assert!(broken.is_empty(), "broken links: {broken:#?}");
@@ -73,7 +73,7 @@ fn the_link_checker_detects_broken_links_and_ignores_links_in_code() {
     let text = "# A `b`, c\n## A b c\n[`x`](x.md#y) `[no](no)` <img src=\"z.png\">\n```sh\n# [no](no)\n```\n[w]: w.md";
     assert_eq!(links(text), ["x.md#y", "z.png", "w.md"]);
     assert_eq!(Vec::from_iter(anchors(text)), ["a-b-c", "a-b-c-1"]);
-    assert!(resolves("docs/mesh.md", "../README.md#lictor"));
-    assert!(!resolves("docs/mesh.md", "#lictor"));
-    assert!(!resolves("docs/mesh.md", "missing.md"));
+    assert!(link_target_exists("docs/mesh.md", "../README.md#lictor"));
+    assert!(!link_target_exists("docs/mesh.md", "#lictor"));
+    assert!(!link_target_exists("docs/mesh.md", "missing.md"));
 }

@@ -45,8 +45,8 @@ fn grpcio_and_a_websocket_client_work_through_two_proxies() {
     for name in ["rpc", "chat"] {
         mesh.write_config_entry(&json!({"Kind": "service-intentions", "Name": name, "Sources": [source]}));
     }
-    // The services `legacy` and `plain` also speak gRPC, although `legacy` has the protocol `http` and the proxy of
-    // `plain` forwards TCP.
+    // The services `legacy` and `plain` also speak gRPC, but are configured differently. `legacy` has the protocol
+    // `http`, and the proxy of `plain` has the protocol `tcp`.
     let tcp = json!({"Config": {"protocol": "tcp"}});
     let cases = [
         ("rpc", ports[0], json!({}), "grpc", 9192),
@@ -57,8 +57,8 @@ fn grpcio_and_a_websocket_client_work_through_two_proxies() {
     cases.iter().for_each(|(name, port, proxy, ..)| mesh.register(name, name, *port, proxy.clone()));
     mesh.register_caller(&cases.each_ref().map(|(name, .., port)| mesh.upstream_definition(name, *port)));
     for (name, .., client, port) in cases {
-        // Wait until the service is reachable. A 502 counts, because the service may not understand this HTTP/1.1
-        // probe.
+        // Wait until the service is reachable. A 502 also shows that it is reachable, because the service may not
+        // understand this HTTP/1.1 probe.
         poll_until(AGENT_TIMEOUT, name, || {
             mesh.send_to(port, "GET /", "", "").ok().filter(|response| response.status != 503)
         });
@@ -96,20 +96,20 @@ fn curl_works_in_every_http_version() {
     }
 }
 
-fn anonymous_mib(agent: &Agent) -> usize {
+fn anonymous_memory_mib(agent: &Agent) -> usize {
     let status = std::fs::read_to_string(format!("/proc/{}/status", agent.id())).expect("the agent runs");
     let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).expect("Linux reports it");
     line.trim().trim_end_matches(" kB").parse::<usize>().expect("a number") / 1024
 }
 
 #[test]
-fn a_large_body_and_a_slow_reader_do_not_grow_the_agents_memory() {
+fn agent_memory_does_not_grow_with_a_large_body_or_a_slow_reader() {
     const MIB: usize = 128;
     let mesh = Mesh::start();
     let backend = mesh.add_instance("api", "api");
     mesh.wait_for_instance("GET /", "api");
-    let before = anonymous_mib(&mesh.agent);
-    let assert_flat = || assert!(anonymous_mib(&mesh.agent) < before + 24, "{before} MiB before");
+    let before = anonymous_memory_mib(&mesh.agent);
+    let assert_flat = || assert!(anonymous_memory_mib(&mesh.agent) < before + 24, "{before} MiB before");
     let open = |head: String| {
         let mut stream = TcpStream::connect((mesh.agent.address, UPSTREAM_PORT)).unwrap();
         stream.set_read_timeout(Some(AGENT_TIMEOUT)).unwrap();

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use super::*;
 
 #[test]
-fn concurrent_requests_wait_for_the_only_connection_to_a_service() {
+fn concurrent_requests_are_queued_if_a_service_allows_only_one_connection() {
     let mesh = Mesh::start();
     mesh.write_config_entry(&json!({"Kind": "service-defaults", "Name": "api", "MaxInboundConnections": 1}));
     let backend = mesh.add_instance("api", "api");
@@ -23,7 +23,7 @@ fn concurrent_requests_wait_for_the_only_connection_to_a_service() {
 }
 
 #[test]
-fn clients_that_use_ntlm_take_turns_with_the_only_connection_to_a_service() {
+fn ntlm_clients_take_turns_if_a_service_allows_only_one_connection() {
     let mesh = Mesh::start();
     mesh.write_config_entry(&json!({"Kind": "service-defaults", "Name": "api", "MaxInboundConnections": 1}));
     let backend = mesh.add_instance("api", "api");
@@ -34,7 +34,7 @@ fn clients_that_use_ntlm_take_turns_with_the_only_connection_to_a_service() {
         client.send(b"GET / HTTP/1.1\r\nHost: api\r\nAuthorization: NTLM secret\r\n\r\n").unwrap();
         assert_eq!(client.read_response().unwrap().status, 200);
         assert_eq!(backend.state.connections.load(Ordering::Relaxed), index + 2);
-        // The time is too short for the pool's idle timeout to close the previous connection.
+        // Use a short wait, so that the pool's idle timeout cannot be the reason why the previous connection closes.
         poll_until(AGENT_TIMEOUT / 3, "the end of the previous connection", || {
             (backend.state.closed_connections.load(Ordering::Relaxed) == index + 1).then_some(())
         });

@@ -9,7 +9,8 @@ use real::tools::{expect_success, installed_command};
 
 use super::*;
 
-/// The services, each with its protocol. The first two get a caller that dies, and the last a caller that stops reading.
+/// The name and protocol of each service. The caller of the first two services dies. The caller of the last service
+/// stops reading.
 const SERVICES: [(&str, &str); 3] = [("events", "http"), ("raw", "tcp"), ("download", "http")];
 
 /// Starts an agent on a host. The agent of the first host is the server.
@@ -57,7 +58,7 @@ fn try_request(network: &Network, place: usize, service: u16, path: &str) -> Opt
 }
 
 #[test]
-fn a_dead_caller_loses_the_only_connection_to_a_service_but_a_stalled_reader_keeps_it() {
+fn a_connection_slot_is_reclaimed_from_a_dead_caller_but_not_from_a_stalled_reader() {
     let (network, data) = (Network::with_hosts(2), tempfile::tempdir().unwrap());
     let agents = [0, 1].map(|place| start_agent(&network, place, &data));
     let host = network.host(0);
@@ -84,7 +85,8 @@ fn a_dead_caller_loses_the_only_connection_to_a_service_but_a_stalled_reader_kee
 
     network.cut_off(&[1]);
 
-    // This request waits, and so makes the proxy of the stalled download search for dead callers too.
+    // The stalled reader holds the only connection to `download`, so this request has to wait. The waiting request
+    // makes the proxy of `download` search for dead callers too.
     let mut waiting = host.connect_to_port(UPSTREAM_PORT + 2).and_then(Connection::from_stream).unwrap();
     waiting.send(b"GET / HTTP/1.1\r\nHost: api\r\n\r\n").unwrap();
     for service in [0, 1] {

@@ -35,7 +35,7 @@ fn intentions_entry(source: Value) -> Value {
 }
 
 #[test]
-fn a_denied_path_never_reaches_the_service_however_it_is_spelled() {
+fn a_denied_path_never_reaches_the_service_under_any_spelling() {
     let (mesh, backend) = start_mesh_with_tcp_upstream();
     mesh.write_config_entry(&intentions_entry(json!({"Name": "web", "Permissions": [
         {"Action": "deny", "HTTP": {"PathPrefix": "/admin"}},
@@ -43,7 +43,7 @@ fn a_denied_path_never_reaches_the_service_however_it_is_spelled() {
         {"Action": "allow", "HTTP": {"Header": [{"Name": "X-Writer", "Exact": "yes"}]}},
         {"Action": "deny", "HTTP": {"PathPrefix": "/"}},
     ]})));
-    mesh.wait_for("POST /", "", |response| response.status == 403);
+    mesh.wait_for_response("POST /", "", |response| response.status == 403);
     for port in [UPSTREAM_PORT, TCP_UPSTREAM_PORT] {
         for (target, headers, status) in [
             ("GET /public", "", 200),
@@ -103,7 +103,7 @@ fn a_deny_intention_aborts_in_flight_requests() {
 
     mesh.write_config_entry(&intentions_entry(json!({"Name": "web", "Action": "deny"})));
     assert_eq!(hanging.read_response().unwrap().status, 502);
-    mesh.wait_for("GET /", "", |response| response.status == 403);
+    mesh.wait_for_response("GET /", "", |response| response.status == 403);
     mesh.write_config_entry(&intentions_entry(json!({"Name": "web", "Action": "allow"})));
     mesh.wait_for_instance("GET /", "api");
 }
@@ -118,7 +118,7 @@ fn a_tcp_proxy_rejects_http_requests_if_an_l7_intention_applies() {
     mesh.write_config_entry(&intentions_entry(
         json!({"Name": "web", "Permissions": [{"Action": "allow", "HTTP": {"PathPrefix": "/"}}]}),
     ));
-    mesh.wait_for("GET /", "", |response| response.status >= 502);
+    mesh.wait_for_response("GET /", "", |response| response.status >= 502);
     assert!(mesh.send("GET /denied", "").status >= 502);
     assert_eq!(backend.request_count("GET /denied"), 0);
 }
@@ -159,14 +159,14 @@ fn a_jwt_is_verified_with_the_current_remote_keys() {
     mesh.write_config_entry(&entry);
 
     // The provider serves no valid key set yet.
-    mesh.wait_for("GET /", &old, |response| response.status == 401);
+    mesh.wait_for_response("GET /", &old, |response| response.status == 401);
     *provider.state.keys.lock().unwrap() = old_keys.to_string();
-    mesh.wait_for("GET /", &old, |response| response.status == 200);
+    mesh.wait_for_response("GET /", &old, |response| response.status == 200);
     assert_eq!(mesh.send("GET /", "").status, 401);
 
-    // A token with an unknown key causes a fetch long before the cache expires.
+    // A token signed with an unknown key causes the key set to be fetched again, long before the cached set expires.
     *provider.state.keys.lock().unwrap() = new_keys.to_string();
-    mesh.wait_for("GET /", &new, |response| response.status == 200);
+    mesh.wait_for_response("GET /", &new, |response| response.status == 200);
     assert_eq!(mesh.send("GET /", &old).status, 401);
 }
 
@@ -176,7 +176,7 @@ fn start_https_jwks_server(keys: &Value) -> (SocketAddr, String) {
     let key = PrivateKeyDer::Pkcs8(issued.signing_key.serialize_der().into());
     let config = ServerConfig::builder().with_no_client_auth().with_single_cert(vec![issued.cert.der().clone()], key);
     let (config, keys) = (Arc::new(config.expect("the key belongs to the certificate")), keys.to_string());
-    let address = real::servers::mock_server(move |stream| {
+    let address = real::servers::start_mock_server(move |stream| {
         let connection = ServerConnection::new(Arc::clone(&config)).expect("a valid configuration");
         let mut stream = StreamOwned::new(connection, stream);
         if BufReader::new(&mut stream).lines().map_while(Result::ok).any(|line| line.is_empty()) {
@@ -199,17 +199,17 @@ fn require_jwt(mesh: &Mesh, provider: SocketAddr, ca: &str) {
 }
 
 #[test]
-fn jwt_keys_are_fetched_over_https_only_from_a_trusted_server() {
+fn an_https_fetch_of_jwt_keys_requires_a_trusted_server_certificate() {
     let (mut mesh, (keys, token)) = (Mesh::start(), key_set_and_token());
     let [(provider, ca), (_, other_ca)] = [(); 2].map(|()| start_https_jwks_server(&keys));
     require_jwt(&mesh, provider, &other_ca);
     let (_backend, bearer) = (mesh.add_instance("api", "api"), format!("Authorization: Bearer {token}\r\n"));
-    mesh.wait_for("GET /", &bearer, |response| response.status == 401);
+    mesh.wait_for_response("GET /", &bearer, |response| response.status == 401);
     let logged = mesh.agent.wait_for_line("could not fetch the keys of a JWT provider");
     assert!(logged.contains("certificate"), "{logged}");
 
     require_jwt(&mesh, provider, &ca);
-    mesh.wait_for("GET /", &bearer, |response| response.status == 200);
+    mesh.wait_for_response("GET /", &bearer, |response| response.status == 200);
 }
 
 #[test]
@@ -218,7 +218,7 @@ fn a_caller_cannot_forge_identity_headers_through_underscore_names_or_trailers()
     let (provider, ca) = start_https_jwks_server(&keys);
     require_jwt(&mesh, provider, &ca);
     let headers = format!("Authorization: Bearer {token}\r\nX_User: forged\r\n");
-    mesh.wait_for("GET /", &headers, |response| response.text().contains("X-User: ey"));
+    mesh.wait_for_response("GET /", &headers, |response| response.text().contains("X-User: ey"));
     let framing = "Transfer-Encoding: chunked\r\nTrailer: x-user, x_user, x-forwarded-client-cert, sum\r\n";
     let forged = "x-user: forged\r\nx_user: forged\r\nx-forwarded-client-cert: forged\r\n";
     for (port, kept) in [(UPSTREAM_PORT, "Sum: 7\r\n"), (TCP_UPSTREAM_PORT, "Sum: 7\r\n"), (TCP_UPSTREAM_PORT, "")] {
@@ -238,7 +238,7 @@ fn a_deny_rule_cannot_be_bypassed_by_repeating_a_header_or_respelling_the_host()
     mesh.write_config_entry(&intentions_entry(
         json!({"Name": "web", "Permissions": [deny("x-debug", "1"), deny("Host", "internal")]}),
     ));
-    mesh.wait_for("GET /", "X-Debug: 1\r\n", |response| response.status == 403);
+    mesh.wait_for_response("GET /", "X-Debug: 1\r\n", |response| response.status == 403);
     for (target, headers, status) in [
         ("GET /", "X-Debug: 1\r\nX-Debug: 1\r\n", 403),
         ("GET /", "X-Debug: 0, 1\r\n", 403),

@@ -32,10 +32,10 @@ struct Mesh {
 
 impl Mesh {
     fn start() -> Mesh {
-        Mesh::start_with(&[])
+        Mesh::start_with_flags(&[])
     }
 
-    fn start_with(more: &[&str]) -> Mesh {
+    fn start_with_flags(more: &[&str]) -> Mesh {
         let arguments = ["-dev", "-log-level=info", "-hcl=connect { sidecars = true }"];
         let mut agent = Agent::start(Binary::Lictor, &[&arguments, more].concat());
         agent.wait_for_leadership();
@@ -94,13 +94,13 @@ impl Mesh {
     }
 
     /// Repeats a request until the response satisfies a condition.
-    fn wait_for(&self, target: &str, headers: &str, is_expected: impl Fn(&Response) -> bool) -> Response {
+    fn wait_for_response(&self, target: &str, headers: &str, is_expected: impl Fn(&Response) -> bool) -> Response {
         let send = || self.send_to(UPSTREAM_PORT, target, headers, "").ok().filter(&is_expected);
         poll_until(AGENT_TIMEOUT, &format!("the expected response to {target}"), send)
     }
 
     fn wait_for_instance(&self, target: &str, id: &str) -> Response {
-        self.wait_for(target, "", |response| responding_instance_id(response) == id)
+        self.wait_for_response(target, "", |response| responding_instance_id(response) == id)
     }
 }
 

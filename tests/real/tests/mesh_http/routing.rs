@@ -28,7 +28,7 @@ fn start_mesh_with_two_instances() -> (Mesh, [Backend; 2]) {
 }
 
 #[test]
-fn a_service_router_applies_the_settings_of_the_route_that_matches_a_request() {
+fn a_service_router_applies_the_settings_of_the_matching_route() {
     let mut mesh = Mesh::start();
     let _backends = [mesh.add_instance("api", "api"), mesh.add_instance("admin", "admin")];
     let admin = json!({
@@ -73,8 +73,8 @@ fn a_service_router_applies_the_settings_of_the_route_that_matches_a_request() {
 }
 
 #[test]
-fn one_request_id_links_the_debug_log_lines_of_a_proxied_request() {
-    let mut mesh = Mesh::start_with(&["-log-level=debug"]);
+fn the_debug_log_uses_the_same_request_id_throughout_a_proxied_request() {
+    let mut mesh = Mesh::start_with_flags(&["-log-level=debug"]);
     let _backend = mesh.add_instance("api", "a");
     mesh.wait_for_instance("GET /", "a");
 
@@ -99,7 +99,7 @@ fn a_post_is_retried_only_if_the_route_enables_retries() {
 
     let retry = json!({"RetryOnStatusCodes": [500], "ResponseHeaders": {"Set": {"X-Route": "retry"}}});
     mesh.write_config_entry(&service_router_entry(&[(json!({"PathPrefix": "/"}), retry)]));
-    mesh.wait_for("GET /", "", |response| response.header("x-route").is_some());
+    mesh.wait_for_response("GET /", "", |response| response.header("x-route").is_some());
     for _ in 0..4 {
         let response = mesh.send_to(UPSTREAM_PORT, "POST /retried", "", "order").unwrap();
         assert!(
@@ -112,7 +112,7 @@ fn a_post_is_retried_only_if_the_route_enables_retries() {
 }
 
 #[test]
-fn a_request_that_an_instance_did_not_receive_is_sent_to_another_instance() {
+fn an_undelivered_request_is_sent_to_another_instance() {
     let (mesh, backends) = start_mesh_with_two_instances();
     // No service listens on the discard port.
     mesh.register("api", "a", 9, json!({}));
@@ -132,7 +132,7 @@ fn a_hash_policy_keeps_a_user_on_one_instance() {
     let policies = json!([{"Field": "header", "FieldValue": "X-User", "Terminal": true}, cookie]);
     let balancer = json!({"Policy": "maglev", "HashPolicies": policies});
     mesh.write_config_entry(&json!({"Kind": "service-resolver", "Name": "api", "LoadBalancer": balancer}));
-    let first = mesh.wait_for("GET /", "", |response| response.header("set-cookie").is_some());
+    let first = mesh.wait_for_response("GET /", "", |response| response.header("set-cookie").is_some());
 
     let instances = |headers: &str| -> BTreeSet<String> {
         (0..3).map(|_| responding_instance_id(&mesh.send("GET /", headers)).to_owned()).collect()
@@ -167,7 +167,9 @@ fn requests_beyond_the_limits_of_an_upstream_are_queued_or_rejected() {
     hanging.send(b"GET /hang HTTP/1.1\r\nHost: api\r\n\r\n").unwrap();
     poll_until(AGENT_TIMEOUT, "the hanging request", || (backend.request_count("GET /hang") == 1).then_some(()));
     mesh.write_config_entry(&upstream_defaults(&json!({"Limits": {"MaxConcurrentRequests": 1}})));
-    mesh.wait_for("GET /", "", |response| response.status == 503 && response.text().contains("MaxConcurrentRequests"));
+    mesh.wait_for_response("GET /", "", |response| {
+        response.status == 503 && response.text().contains("MaxConcurrentRequests")
+    });
 
     mesh.write_config_entry(&upstream_defaults(&json!({"Limits": {"MaxConnections": 1, "MaxPendingRequests": 1}})));
     let (tx, responses) = std::sync::mpsc::channel();
@@ -214,12 +216,12 @@ fn a_service_is_reachable_through_a_prepared_query_upstream_and_an_exposed_path(
 
 /// Clients that send GET and POST requests without a pause. Each client panics at its first failed request.
 #[derive(Default)]
-struct Load {
+struct LoadGenerator {
     is_stopped: AtomicBool,
     posts: AtomicUsize,
 }
 
-impl Load {
+impl LoadGenerator {
     fn run(&self, mut connection: Connection) {
         while !self.is_stopped.load(Ordering::Relaxed) {
             for (method, body) in [("GET", ""), ("POST", "order")] {
@@ -231,8 +233,9 @@ impl Load {
     }
 }
 
-/// A guard that stops the clients on drop, even if the test fails, because the thread scope waits for the clients.
-struct StopOnDrop<'a>(&'a Load);
+/// A guard that stops the clients on drop. Without it, a failing test would hang, because the thread scope waits for
+/// the clients.
+struct StopOnDrop<'a>(&'a LoadGenerator);
 
 impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
@@ -252,13 +255,13 @@ fn no_request_is_lost_during_a_canary_rollout_with_a_ca_rotation() {
         let splits = [("v1", 100 - percent), ("v2", percent)]
             .map(|(subset, weight)| json!({"ServiceSubset": subset, "Weight": weight, "ResponseHeaders": marker}));
         mesh.write_config_entry(&json!({"Kind": "service-splitter", "Name": "api", "Splits": splits}));
-        mesh.wait_for("GET /", "", |response| response.header("x-canary") == Some(&percent.to_string()));
+        mesh.wait_for_response("GET /", "", |response| response.header("x-canary") == Some(&percent.to_string()));
     };
     let mut backends = Vec::from(["v1-a", "v1-b", "v2-a"].map(|id| mesh.add_instance("api", id)));
     ["v1-a", "v1-b", "v2-a"].into_iter().for_each(|id| _ = mesh.wait_for_instance("GET /", id));
     split(0);
 
-    let load = Load::default();
+    let load = LoadGenerator::default();
     thread::scope(|scope| {
         let (load, _stop) = (&load, StopOnDrop(&load));
         let clients =
@@ -275,7 +278,7 @@ fn no_request_is_lost_during_a_canary_rollout_with_a_ca_rotation() {
         let root = json!({"Provider": "consul", "Config": crate::mesh::generate_custom_root()});
         mesh.write("PUT", "/v1/connect/ca/configuration", &root);
         continue_load();
-        // The handshakes with a new instance use certificates from the new root.
+        // Add an instance, so that new TLS handshakes use certificates from the new root.
         backends.push(mesh.add_instance("api", "v2-b"));
         mesh.wait_for_instance("GET /", "v2-b");
         mesh.write("PUT", "/v1/agent/service/deregister/v1-a", &Value::Null);
@@ -290,7 +293,7 @@ fn no_request_is_lost_during_a_canary_rollout_with_a_ca_rotation() {
 }
 
 #[test]
-fn an_upstream_with_an_occupied_port_retries_binding_without_blocking_other_upstreams() {
+fn an_occupied_upstream_port_is_retried_without_blocking_other_upstreams() {
     let mesh = Mesh::start();
     let _backend = mesh.add_instance("api", "api");
     let occupied = TcpListener::bind((mesh.agent.address, 9192)).unwrap();

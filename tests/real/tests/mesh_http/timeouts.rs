@@ -12,7 +12,7 @@ fn a_request_fails_with_504_when_the_local_request_timeout_or_idle_timeout_expir
         mesh.write_config_entry(&json!({"Kind": "service-defaults", "Name": "api", "LocalRequestTimeoutMs": defaults}));
         let backend = Backend::start(mesh.agent.address, "api");
         mesh.register("api", "api", backend.port, json!({"Config": config}));
-        let response = mesh.wait_for("GET /hang", "", |response| response.status == 504);
+        let response = mesh.wait_for_response("GET /hang", "", |response| response.status == 504);
         assert!(response.text().contains("the local service timed out"), "{}", response.text());
     }
 }
@@ -26,7 +26,8 @@ fn the_local_connect_timeout_ends_a_connection_attempt() {
     let failure = (0..10_000).find_map(|_| TcpStream::connect_timeout(&address, Duration::from_millis(500)).err());
     assert_eq!(failure.unwrap().kind(), io::ErrorKind::TimedOut);
 
-    // With the default connect timeout of 5 seconds, the request timeout would cause a 504 first.
+    // Set a short connect timeout. With the default of 5 seconds, the request timeout would expire first and cause a
+    // 504.
     mesh.write_config_entry(&json!({"Kind": "service-defaults", "Name": "api", "LocalConnectTimeoutMs": 100, "LocalRequestTimeoutMs": 4900}));
     mesh.register("api", "api", address.port(), json!({}));
     let mut raw = mesh.upstream_definition("api", 9192);

@@ -2,7 +2,7 @@
 
 use std::io::{BufRead, BufReader, Write};
 
-use real::servers::mock_server;
+use real::servers::start_mock_server;
 
 use super::*;
 
@@ -23,11 +23,11 @@ fn start_service_with_per_connection_auth(name: &'static str) -> u16 {
             }
         }
     };
-    mock_server(move |stream| drop(std::thread::spawn(move || serve(stream)))).port()
+    start_mock_server(move |stream| drop(std::thread::spawn(move || serve(stream)))).port()
 }
 
 #[test]
-fn connections_authenticated_by_ntlm_or_negotiate_are_not_shared_between_clients() {
+fn a_connection_is_not_shared_between_clients_after_ntlm_or_negotiate_authentication() {
     let mesh = Mesh::start();
     for id in ["a", "b"] {
         let mut service = service_definition_with_sidecar(
@@ -55,9 +55,9 @@ fn connections_authenticated_by_ntlm_or_negotiate_are_not_shared_between_clients
 
 #[test]
 fn mesh_requests_stop_reaching_a_site_after_it_is_removed() {
-    let hub = Mesh::start_with(&["-datacenter=hub"]);
+    let hub = Mesh::start_with_flags(&["-datacenter=hub"]);
     let invitation = hub.agent.run_cli(&["invite", "-site"]).1.lines().next().unwrap().to_owned();
-    let site = Mesh::start_with(&["-datacenter=shop", "-retry-join-wan", &invitation]);
+    let site = Mesh::start_with_flags(&["-datacenter=shop", "-retry-join-wan", &invitation]);
     let camera = site.add_instance("api", "camera");
     let mut upstream = hub.upstream_definition("api", UPSTREAM_PORT);
     upstream["Datacenter"] = "shop".into();
@@ -66,7 +66,7 @@ fn mesh_requests_stop_reaching_a_site_after_it_is_removed() {
 
     assert!(hub.agent.run_cli(&["site", "remove", "shop"]).0);
 
-    hub.wait_for("GET /", "", |response| response.status == 503 && response.text().contains("no instance"));
+    hub.wait_for_response("GET /", "", |response| response.status == 503 && response.text().contains("no instance"));
     real::pool::repeat_for(std::time::Duration::from_secs(2), || assert_eq!(hub.send("GET /removed", "").status, 503));
     assert_eq!(camera.request_count("GET /removed"), 0);
 }

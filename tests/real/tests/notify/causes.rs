@@ -1,4 +1,5 @@
-//! What a hub notices after a first failure, after a complete rollout, and after a site is relabeled.
+//! The problems that a hub reports in three cases: a site has already failed once, a rollout has completed, or a site
+//! is relabeled.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -91,7 +92,7 @@ fn a_second_failure_at_an_already_unhealthy_site_triggers_another_notification()
 }
 
 #[test]
-fn an_alert_is_raised_when_the_stable_revision_fails_on_a_node_that_joins_later() {
+fn an_alert_is_raised_when_the_stable_revision_fails_on_a_newly_joined_node() {
     let hub = Hub::start("rollouts");
     let shop = hub.start_shop(unique_address());
     hub.apply(
@@ -112,7 +113,7 @@ fn an_alert_is_raised_when_the_stable_revision_fails_on_a_node_that_joins_later(
 }
 
 #[test]
-fn an_offline_site_is_listed_as_behind_when_a_new_label_changes_its_desired_state() {
+fn an_offline_site_is_listed_as_behind_after_a_label_change_alters_its_desired_state() {
     let (hub, address) = (Hub::start("rollouts"), unique_address());
     let shop = hub.start_shop(address);
     hub.apply(r#"assignment "large" { sites = { size = "large" } keys "config/" { values = { tills = "9" } } }"#);

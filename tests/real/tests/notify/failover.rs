@@ -20,7 +20,7 @@ fn wait_for_leader_index(servers: &[Agent]) -> usize {
 }
 
 #[test]
-fn notifications_stay_correct_through_outages_and_flapping() {
+fn failure_and_recovery_are_delivered_in_order_despite_outages_and_flapping() {
     let (receiver, directory) = (Receiver::start(), tempfile::tempdir().unwrap());
     let url = format!("http://{}/hook", receiver.address);
     let block = |name: &str, filter: &str| {

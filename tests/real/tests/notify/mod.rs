@@ -20,8 +20,9 @@ use tempfile::TempDir;
 /// The timeout for each wait. It allows for an election and a backoff on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(90);
 
-/// Check output that contains markup or special syntax of every payload format.
-const MARKUP: &str = "<!channel> <https://example.com|link> &amp; \"quoted\" {{ .X }}\r\nX-Injected: 1\n\u{1b}[2J é";
+/// Check output that contains the markup and special syntax of every payload format.
+const OUTPUT_WITH_MARKUP: &str =
+    "<!channel> <https://example.com|link> &amp; \"quoted\" {{ .X }}\r\nX-Injected: 1\n\u{1b}[2J é";
 
 fn plugin_block(name: &str, allow: &str) -> String {
     format!(
@@ -30,7 +31,7 @@ fn plugin_block(name: &str, allow: &str) -> String {
     )
 }
 
-/// Returns a `notify` block without delays that selects the checks of the node `device`.
+/// Returns a `notify` block that selects the checks of the node `device` and has no delays.
 fn notify_block(name: &str, plugin: &str, config: impl Display) -> String {
     format!(
         "notify {name:?} {{ plugin = {plugin:?} filter = \"Node == device\" for = \"0s\" flap_window = \"0s\" \

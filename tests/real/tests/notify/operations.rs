@@ -1,4 +1,4 @@
-//! What an operator sees: payloads, `notify test`, `notify status`, metrics, `doctor` and reloads.
+//! Notifiers from the operator's view: payloads, `notify test`, `notify status`, metrics, `doctor` and reloads.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -8,7 +8,8 @@ use serde_json::{Value, json};
 
 use super::receiver::Receiver;
 use super::{
-    MARKUP, Server, TIMEOUT, notifier_status, notify_block, plugin_block, set_check_status, try_set_check_status,
+    OUTPUT_WITH_MARKUP, Server, TIMEOUT, notifier_status, notify_block, plugin_block, set_check_status,
+    try_set_check_status,
 };
 
 #[test]
@@ -31,11 +32,11 @@ fn markup_in_check_output_is_escaped_in_every_webhook_format() {
     ];
     let environment = [("TOKEN", "t0ken".to_owned()), ("PASSWORD", "b".to_owned()), ("URL", format!("{base}/slack"))];
     let server = Server::start(&config.concat(), &environment);
-    assert!(try_set_check_status(&server.agent, MARKUP, "critical", MARKUP));
+    assert!(try_set_check_status(&server.agent, OUTPUT_WITH_MARKUP, "critical", OUTPUT_WITH_MARKUP));
 
     let generic = receiver.wait_for("/generic", 1).remove(0);
     let body = generic.json();
-    assert_eq!((&body["checks"][0]["output"], &body["severity"]), (&json!(MARKUP), &json!("critical")));
+    assert_eq!((&body["checks"][0]["output"], &body["severity"]), (&json!(OUTPUT_WITH_MARKUP), &json!("critical")));
     let labels = json!({"datacenter": "dc1", "node": "device", "service": "pump", "check": "pressure", "team": "ops"});
     assert_eq!((&body["labels"], &body["id"]), (&labels, &json!(generic.headers["idempotency-key"])));
     assert_eq!(generic.headers["authorization"], "Bearer t0ken");
@@ -44,10 +45,10 @@ fn markup_in_check_output_is_escaped_in_every_webhook_format() {
     assert!(!slack.body.contains(['<', '>']) && !slack.body.contains(":\"mrkdwn\""), "{}", slack.body);
     let output = &slack.json()["blocks"][1]["text"];
     assert_eq!(output["type"], "plain_text");
-    assert_eq!(output["text"], MARKUP.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;"));
+    assert_eq!(output["text"], OUTPUT_WITH_MARKUP.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;"));
 
     let ntfy = receiver.wait_for("/ntfy", 1).remove(0);
-    assert!(ntfy.body.starts_with(MARKUP) && !ntfy.headers.contains_key("x-injected"), "{ntfy:?}");
+    assert!(ntfy.body.starts_with(OUTPUT_WITH_MARKUP) && !ntfy.headers.contains_key("x-injected"), "{ntfy:?}");
     let title = ntfy.headers["title"].strip_prefix("=?UTF-8?B?").unwrap().strip_suffix("?=").unwrap();
     assert_eq!(body["title"], String::from_utf8(STANDARD.decode(title).unwrap()).unwrap());
     assert_eq!([&ntfy.headers["authorization"], &ntfy.headers["priority"]], ["Basic YTpi", "high"]);
@@ -120,7 +121,7 @@ fn maintenance_mode_silences_a_local_check() {
 }
 
 #[test]
-fn acls_filter_the_alert_list_without_blocking_delivery() {
+fn acls_filter_the_alert_list_but_do_not_block_notifications() {
     const ROOT_TOKEN: &str = "0c5bd3a4-56f1-4d0a-9d2e-7b1f3a9c8e42";
     let receiver = Receiver::start();
     let url = format!("http://{}/hook", receiver.address);
@@ -154,7 +155,7 @@ fn acls_filter_the_alert_list_without_blocking_delivery() {
 }
 
 #[test]
-fn a_notifier_that_cannot_work_is_reported_before_any_check_fails() {
+fn a_misconfigured_notifier_is_reported_before_any_check_fails() {
     let config = plugin_block("ping", "") + &notify_block("ops", "ping", r#"host = "127.0.0.1""#);
     let server = Server::start(&config, &[]);
     let error = poll_until(TIMEOUT, "error of the notifier", || {

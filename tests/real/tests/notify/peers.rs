@@ -11,7 +11,7 @@ use real::tools::{expect_success, faketime_library, installed_command};
 use serde_json::{Value, json};
 
 use super::receiver::Receiver;
-use super::{MARKUP, Server, TIMEOUT, notifier_status, notify_block, plugin_block, set_check_status};
+use super::{OUTPUT_WITH_MARKUP, Server, TIMEOUT, notifier_status, notify_block, plugin_block, set_check_status};
 
 /// Starts an Alertmanager without clustering, in which an alert without an end time expires after 2 seconds.
 fn start_alertmanager() -> Peer {
@@ -27,7 +27,7 @@ fn start_alertmanager() -> Peer {
 }
 
 /// Waits until exactly the alerts with these values of `alertname` and `severity` are firing.
-fn wait_for_firing(address: SocketAddr, expected: &[[&str; 2]]) -> Vec<Value> {
+fn wait_for_firing_alerts(address: SocketAddr, expected: &[[&str; 2]]) -> Vec<Value> {
     poll_until(TIMEOUT, &format!("firing alerts {expected:?}"), || {
         let mut connection = Connection::from_stream(TcpStream::connect(address).ok()?).ok()?;
         let alerts: Vec<Value> =
@@ -49,21 +49,24 @@ fn an_alertmanager_alert_keeps_firing_until_the_check_recovers() {
     let peer = start_alertmanager();
     let server = Server::start(&alertmanager_config(&peer), &[]);
     set_check_status(&server.agent, "warning", "low");
-    wait_for_firing(peer.address, &[["LictorAlert", "warning"]]);
-    set_check_status(&server.agent, "critical", MARKUP);
-    let alert = wait_for_firing(peer.address, &[["LictorAlert", "critical"]]).remove(0);
-    assert_eq!((&alert["annotations"]["description"], &alert["labels"]["service"]), (&json!(MARKUP), &json!("pump")));
+    wait_for_firing_alerts(peer.address, &[["LictorAlert", "warning"]]);
+    set_check_status(&server.agent, "critical", OUTPUT_WITH_MARKUP);
+    let alert = wait_for_firing_alerts(peer.address, &[["LictorAlert", "critical"]]).remove(0);
+    assert_eq!(
+        (&alert["annotations"]["description"], &alert["labels"]["service"]),
+        (&json!(OUTPUT_WITH_MARKUP), &json!("pump"))
+    );
 
-    // `notify test` sends a sample alert after the real alert. When the sample expires, the real alert must therefore
-    // be older than `resolve_timeout`.
+    // Use `notify test` as a timer. The command sends a sample alert, which is newer than the real alert. Once the
+    // sample has expired, the real alert must also be older than `resolve_timeout`.
     poll_until(TIMEOUT, "empty queue", || (notifier_status(&server.agent, "am")["Queued"] == 0).then_some(()));
     let (is_ok, output) = server.agent.run_cli(&["notify", "test"]);
     assert!(is_ok, "{output}");
-    let later = wait_for_firing(peer.address, &[["LictorAlert", "critical"]]).remove(0);
+    let later = wait_for_firing_alerts(peer.address, &[["LictorAlert", "critical"]]).remove(0);
     assert!(later["endsAt"].as_str().unwrap().starts_with("2200-"), "{later}");
 
     set_check_status(&server.agent, "passing", "");
-    wait_for_firing(peer.address, &[]);
+    wait_for_firing_alerts(peer.address, &[]);
 }
 
 #[test]
@@ -76,14 +79,14 @@ fn an_alertmanager_alert_is_resolved_although_the_agents_clock_is_ahead() {
     ];
     let server = Server::start(&alertmanager_config(&peer), &environment);
     set_check_status(&server.agent, "critical", "");
-    let alert = wait_for_firing(peer.address, &[["LictorAlert", "critical"]]).remove(0);
+    let alert = wait_for_firing_alerts(peer.address, &[["LictorAlert", "critical"]]).remove(0);
     assert!(alert["startsAt"].as_str() > alert["updatedAt"].as_str(), "the clock is not ahead: {alert}");
     set_check_status(&server.agent, "passing", "");
-    wait_for_firing(peer.address, &[]);
+    wait_for_firing_alerts(peer.address, &[]);
 }
 
 #[test]
-fn an_alertmanager_gets_the_open_alerts_again_after_a_restart_but_a_chat_does_not() {
+fn open_alerts_are_resent_to_a_restarted_alertmanager_but_not_to_a_chat_webhook() {
     let (mut peer, chat) = (start_alertmanager(), Receiver::start());
     let (url, chat_url) = (format!("http://{}/api/v2/alerts", peer.address), format!("http://{}/chat", chat.address));
     let settings = format!(r#"url = {url:?} format = "alertmanager" repeat_seconds = 1 labels = {{ team = "edge" }}"#);
@@ -94,23 +97,24 @@ fn an_alertmanager_gets_the_open_alerts_again_after_a_restart_but_a_chat_does_no
     ];
     let server = Server::start(&config.concat(), &[]);
     set_check_status(&server.agent, "critical", "0.4 bar");
-    let before = wait_for_firing(peer.address, &[["LictorAlert", "critical"]]).remove(0);
+    let before = wait_for_firing_alerts(peer.address, &[["LictorAlert", "critical"]]).remove(0);
     poll_until(TIMEOUT, "empty queues", || {
         ["am", "chat"].iter().all(|name| notifier_status(&server.agent, name)["Queued"] == 0).then_some(())
     });
 
     peer.restart();
 
-    let after = wait_for_firing(peer.address, &[["LictorAlert", "critical"]]).remove(0);
+    let after = wait_for_firing_alerts(peer.address, &[["LictorAlert", "critical"]]).remove(0);
     for field in ["labels", "annotations", "startsAt", "endsAt"] {
         assert_eq!(after[field], before[field]);
     }
     assert_eq!(chat.all_requests().len(), 1);
     set_check_status(&server.agent, "passing", "");
-    wait_for_firing(peer.address, &[]);
+    wait_for_firing_alerts(peer.address, &[]);
 }
 
-/// Runs a subscriber with a persistent session, for which the broker keeps only messages of QoS 1 or higher.
+/// Runs a subscriber with a persistent session. While the subscriber is offline, the broker keeps only messages of QoS
+/// 1 or higher for it.
 fn subscribe(broker: &Peer, arguments: &[&str]) -> Output {
     let mut command = installed_command("mosquitto_sub");
     command.args(["-h", &broker.address.ip().to_string(), "-p", &broker.address.port().to_string()]);
@@ -119,7 +123,7 @@ fn subscribe(broker: &Peer, arguments: &[&str]) -> Output {
 }
 
 #[test]
-fn mqtt_publishes_a_failure_and_its_recovery_with_qos_1() {
+fn the_mqtt_notifier_publishes_failure_and_recovery_messages_with_qos_1() {
     let broker = servers::start_mosquitto();
     expect_success(subscribe(&broker, &["-E"]));
     let login = format!("address = \"{}\" username = \"edge\"", broker.address);
@@ -131,7 +135,7 @@ fn mqtt_publishes_a_failure_and_its_recovery_with_qos_1() {
     ];
     let server = Server::start(&config.concat(), &[("MQTT_PASSWORD", "secret".to_owned())]);
     for (status_now, open_alerts) in [("critical", 1), ("passing", 0)] {
-        set_check_status(&server.agent, status_now, MARKUP);
+        set_check_status(&server.agent, status_now, OUTPUT_WITH_MARKUP);
         poll_until(TIMEOUT, "delivery", || {
             let status = notifier_status(&server.agent, "bus");
             (status["OpenAlerts"] == open_alerts && status["Queued"] == 0).then_some(())
@@ -141,7 +145,7 @@ fn mqtt_publishes_a_failure_and_its_recovery_with_qos_1() {
     let messages: Vec<Value> =
         received.lines().map(|line| serde_json::from_str(line.strip_prefix("1 ").unwrap()).unwrap()).collect();
     assert_eq!([&messages[0]["event"], &messages[1]["event"]], ["failure", "recovery"]);
-    assert_eq!(messages[0]["checks"][0]["output"], MARKUP);
+    assert_eq!(messages[0]["checks"][0]["output"], OUTPUT_WITH_MARKUP);
     assert!(server.agent.run_cli(&["notify", "test", "wrong"]).1.contains("not authorized"));
     assert!(server.agent.run_cli(&["notify", "test", "incomplete"]).1.contains("a notifier needs a topic"));
 }

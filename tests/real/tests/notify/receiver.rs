@@ -32,17 +32,17 @@ pub struct Receiver {
 }
 
 impl Receiver {
-    /// Starts the server. It accepts every path except those below `/missing`, for which it quotes the path in a 404
-    /// response.
+    /// Starts the server. It accepts every path except those below `/missing`. Those get a 404 response that quotes the
+    /// path.
     pub fn start() -> Receiver {
         let (is_offline, accepted) = (Arc::<AtomicBool>::default(), Arc::<Mutex<Vec<ReceivedRequest>>>::default());
         let shared = (Arc::clone(&is_offline), Arc::clone(&accepted));
-        let address = servers::mock_server(move |mut stream| {
+        let address = servers::start_mock_server(move |mut stream| {
             let Some(posted) = read(&stream).filter(|_| !shared.0.load(Ordering::SeqCst)) else { return };
             let status = if posted.path.starts_with("/missing") { "404 Not Found" } else { "200 OK" };
             let (path, length) = (posted.path.clone(), posted.path.len());
             shared.1.lock().expect("no thread has panicked").push(posted);
-            // The agent may have been killed.
+            // Ignore a write error, because the agent may have been killed.
             let _ = write!(stream, "HTTP/1.1 {status}\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n{path}");
         });
         Receiver { address, is_offline, accepted }

@@ -1,4 +1,4 @@
-//! Receivers that reject a message, or ask for a pause.
+//! Receivers that reject a message or ask the sender to retry later.
 
 use std::io::Write;
 use std::net::SocketAddr;
@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use real::http::request;
 use real::pool::poll_until;
-use real::servers::mock_server;
+use real::servers::start_mock_server;
 use tokio::time::Instant;
 
 use super::receiver::{ReceivedRequest, read};
@@ -18,10 +18,10 @@ fn start(
     respond: impl Fn(&str) -> &'static str + Send + 'static,
 ) -> (Server, mpsc::Receiver<(Instant, ReceivedRequest)>) {
     let (sender, requests) = mpsc::channel();
-    let address: SocketAddr = mock_server(move |mut stream| {
+    let address: SocketAddr = start_mock_server(move |mut stream| {
         let Some(posted) = read(&stream) else { return };
         let head = respond(&posted.body);
-        // The test may have ended.
+        // Ignore a send error, because the test may have ended.
         let _ = sender.send((Instant::now(), posted));
         let _ = write!(stream, "HTTP/1.1 {head}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
     });
@@ -32,7 +32,7 @@ fn start(
 }
 
 #[test]
-fn a_rejected_message_is_dropped_visibly_and_does_not_block_later_ones() {
+fn a_rejected_message_is_reported_as_dropped_and_does_not_block_later_messages() {
     let (mut server, requests) = start(|body| if body.contains("<html>") { "400 Bad Request" } else { "200 OK" });
     let next = || requests.recv_timeout(TIMEOUT).expect("a request").1.json();
     assert!(try_set_check_status(&server.agent, "<html>", "warning", ""));
@@ -45,7 +45,7 @@ fn a_rejected_message_is_dropped_visibly_and_does_not_block_later_ones() {
     assert!(metrics.contains("notify_dropped{notifier=\"ops\"} 1"), "{metrics}");
     assert!(server.agent.wait_for_line("dropped a notification").contains("<html>"));
 
-    // If only the output is objectionable, the alert arrives without it.
+    // If the receiver rejects an alert only because of the check's output, the alert is sent again without that output.
     assert_eq!(request(server.agent.address, "PUT", "/v1/catalog/deregister", br#"{"Node": "device"}"#).status, 200);
     assert_eq!(next()["event"], "recovery");
     set_check_status(&server.agent, "critical", "<html>");

@@ -52,7 +52,7 @@ fn a_hub_sends_a_notification_when_a_site_exceeds_its_traffic_budget() {
     for _ in 0..3 {
         assert_eq!(request(hub.agent.address, "PUT", "/v1/kv/large?dc=shop", &vec![b'x'; 400_000]).status, 200);
     }
-    // A report updates the count at once.
+    // Change a check to trigger a site report, which updates the traffic count immediately.
     set_check_status(&shop, "critical", "too high");
     let alert = receiver.wait_for("/fleet", 1)[0].json();
     assert_eq!(alert["title"], "CRITICAL: site shop is over its monthly traffic budget of 1.0 MB");

@@ -4,8 +4,8 @@ use std::env::consts::ARCH;
 
 use super::*;
 
-/// Installs `trivial` as a package does. Returns the precompiled file.
-fn install(site: &Site) -> String {
+/// Installs the plugin `trivial` in the same way as a system package would. Returns the precompiled file.
+fn install_bundled_plugin(site: &Site) -> String {
     std::fs::create_dir(site.path("bundled")).expect("the directory is writable");
     let component = site.path("bundled/trivial.wasm").display().to_string();
     std::fs::copy(site.write_working_version(1), &component).expect("the directory is writable");
@@ -16,12 +16,13 @@ fn install(site: &Site) -> String {
 #[test]
 fn a_bundled_plugin_runs_until_a_published_version_passes_its_trial_runs() {
     let site = Site::new();
-    let (bundled, broken, published) = (install(&site), site.write_broken_version(), site.write_working_version(2));
-    let config = [PUBLISHED_PLUGIN_BLOCK, CHECK];
+    let (bundled, broken, published) =
+        (install_bundled_plugin(&site), site.write_broken_version(), site.write_working_version(2));
+    let config = [PUBLISHED_PLUGIN_BLOCK, SERVICE_WITH_PLUGIN_CHECK];
     let mut server = site.start_server(&config);
     let status = wait_until_running(&server, &bundled);
     assert_eq!((&status["Serving"]["Source"], &status["SourceError"]), (&"bundled".into(), &Value::Null));
-    site.wait_for_row("server", &[" active ", " bundled "]);
+    site.wait_for_plugin_show_row("server", &[" active ", " bundled "]);
 
     site.run(&["plugin", "push", &broken]);
     wait_until_rejected(&mut server, &broken, &bundled);
@@ -44,14 +45,14 @@ fn a_bundled_plugin_runs_until_a_published_version_passes_its_trial_runs() {
 #[test]
 fn a_new_agent_uses_the_bundled_plugin_until_the_servers_respond() {
     let site = Site::new();
-    // This version would fail a trial run. It still replaces the bundled plugin, because it is published before the
-    // agent starts.
-    let (bundled, published) = (install(&site), site.write_broken_version());
+    // The `published` version would fail a trial run. It still replaces the bundled plugin, because it is published
+    // before the agent starts.
+    let (bundled, published) = (install_bundled_plugin(&site), site.write_broken_version());
     let server = site.start_server(&[]);
     site.push(&published);
     server.kill();
 
-    let edge = site.start_edge(&[&site.trust, PUBLISHED_PLUGIN_BLOCK, CHECK]);
+    let edge = site.start_edge(&[&site.trust, PUBLISHED_PLUGIN_BLOCK, SERVICE_WITH_PLUGIN_CHECK]);
     wait_until_running(&edge, &bundled);
     wait_for_plugin_status(&edge, "/SourceError", "set `bundled = true`");
 
@@ -62,29 +63,32 @@ fn a_new_agent_uses_the_bundled_plugin_until_the_servers_respond() {
 #[test]
 fn a_plugin_block_can_require_the_bundled_plugin() {
     let site = Site::new();
-    let (bundled, block) = (install(&site), r#"plugin "trivial" { bundled = true }"#);
+    let (bundled, block) = (install_bundled_plugin(&site), r#"plugin "trivial" { bundled = true }"#);
     let server = site.start_server(&[PUBLISHED_PLUGIN_BLOCK]);
     site.run(&["plugin", "push", &site.write_working_version(2)]);
     wait_for_plugin_status(&server, "/Serving/Source", "published");
     server.kill();
 
-    assert_eq!(wait_until_running(&site.start_server(&[block, CHECK]), &bundled)["Origin"], "bundled");
+    assert_eq!(
+        wait_until_running(&site.start_server(&[block, SERVICE_WITH_PLUGIN_CHECK]), &bundled)["Origin"],
+        "bundled"
+    );
 
     // Damage the precompiled code in a way that wasmtime does not detect. An agent with a compiler falls back to the
     // component.
     let mut code = std::fs::read(&bundled).unwrap();
     code[20_000..24_000].fill(0);
     std::fs::write(&bundled, code).unwrap();
-    wait_until_running(&site.start_server(&[block, CHECK]), &site.write_working_version(1));
+    wait_until_running(&site.start_server(&[block, SERVICE_WITH_PLUGIN_CHECK]), &site.write_working_version(1));
     let warnings = site.run(&["validate", &site.config("edge", &[block, r#"plugin "absent" { bundled = true }"#])]);
     assert!(warnings.contains("could not use the bundled plugin"), "{warnings}");
     assert!(warnings.contains("there is no bundled plugin \"absent\""), "{warnings}");
 }
 
 #[test]
-fn plugin_run_finds_a_bundled_plugin_by_name() {
+fn the_plugin_run_command_finds_a_bundled_plugin_by_name() {
     let site = Site::new();
-    install(&site);
+    install_bundled_plugin(&site);
     let directory = format!("-plugin-dir={}", site.path("bundled").display());
     assert!(site.run(&["plugin", "run", "trivial", &directory, "-cpu=5s"]).starts_with("passing\nok\n"));
     let error = site.try_run(&["plugin", "run", "absent", &directory]).unwrap_err();

@@ -1,4 +1,4 @@
-//! A plugin that crashes the agent or cannot get memory must not make the agent's other work fail.
+//! The agent's other work must not fail because a plugin crashes the agent or cannot allocate memory.
 
 use std::env::consts::ARCH;
 use std::fs;
@@ -7,7 +7,8 @@ use rustix::process::{Pid, Resource, Rlimit, prlimit};
 
 use super::*;
 
-/// Precompiles a plugin as 0.7 did, without a checksum, and overwrites its machine code.
+/// Precompiles a plugin in the format of version 0.7, which has no checksum, and overwrites the machine code with
+/// zeros.
 fn write_crashing_plugin(site: &Site) -> String {
     let component = site.write_working_version(1);
     site.run(&["plugin", "compile", &component, "-target", ARCH]);
@@ -25,17 +26,17 @@ fn plugin_block(file: &str) -> String {
 }
 
 #[test]
-fn the_agent_disables_a_plugin_that_repeatedly_crashed_it() {
+fn a_plugin_is_disabled_after_crashing_the_agent_repeatedly() {
     let site = Site::new();
     let crashing = plugin_block(&write_crashing_plugin(&site));
-    let config = site.config("server", &[&crashing, CHECK]);
+    let config = site.config("server", &[&crashing, SERVICE_WITH_PLUGIN_CHECK]);
     fs::create_dir(site.path("server")).expect("the directory is writable");
     for _ in 0..3 {
         let mut agent = Agent::start_at(site.server, Binary::Peer, &["-server", "-bootstrap", "-config-file", &config]);
         poll_until(WAIT_TIMEOUT, "a crash", || agent.has_exited().then_some(()));
     }
 
-    let server = site.start_server(&[&crashing, CHECK]);
+    let server = site.start_server(&[&crashing, SERVICE_WITH_PLUGIN_CHECK]);
 
     wait_for_plugin_status(
         &server,
@@ -44,14 +45,14 @@ fn the_agent_disables_a_plugin_that_repeatedly_crashed_it() {
     );
     let corrected = site.write_working_version(2);
     server.kill();
-    wait_until_running(&site.start_server(&[&plugin_block(&corrected), CHECK]), &corrected);
+    wait_until_running(&site.start_server(&[&plugin_block(&corrected), SERVICE_WITH_PLUGIN_CHECK]), &corrected);
 }
 
 #[test]
 fn a_plugin_check_keeps_its_status_while_memory_allocation_fails() {
     let site = Site::new();
     let plugin = site.write_working_version(1);
-    let mut server = site.start_server(&[&plugin_block(&plugin), CHECK]);
+    let mut server = site.start_server(&[&plugin_block(&plugin), SERVICE_WITH_PLUGIN_CHECK]);
     wait_until_running(&server, &plugin);
     let process = Pid::from_raw(server.id().cast_signed());
     let limit = |current| prlimit(process, Resource::As, Rlimit { current, maximum: None }).expect("our own child");
@@ -73,8 +74,9 @@ fn a_plugin_check_keeps_its_status_while_memory_allocation_fails() {
 fn plugin_checks_pass_in_a_small_address_space() {
     let site = Site::new();
     let plugin = site.write_working_version(1);
-    let config = site.config("server", &[&plugin_block(&plugin), CHECK]);
-    // For a release binary, the address space limit below is about `ulimit -v 262144`.
+    let config = site.config("server", &[&plugin_block(&plugin), SERVICE_WITH_PLUGIN_CHECK]);
+    // Limit the address space to the size of the binary plus 230 MiB. For a release binary, that is about
+    // `ulimit -v 262144`.
     let binary_kib = fs::metadata(Binary::Peer.path()).expect("the binary exists").len() >> 10;
     let mut command = Command::new("bash");
     command

@@ -1,4 +1,5 @@
-//! One push serves a full server and an edge client agent. `tests/edge` also runs these tests with the edge build.
+//! A single plugin push reaches both a full server and an edge client agent. `tests/edge` also runs these tests with
+//! the edge build.
 
 use std::env::consts::ARCH;
 
@@ -10,9 +11,9 @@ use base64::engine::general_purpose::STANDARD;
 use super::*;
 
 #[test]
-fn a_pushed_plugin_runs_on_server_and_edge_agent_unless_it_is_broken() {
+fn a_server_and_an_edge_agent_run_a_pushed_plugin_but_reject_a_broken_version() {
     let site = Site::new();
-    let config = [site.trust.as_str(), PUBLISHED_PLUGIN_BLOCK, CHECK];
+    let config = [site.trust.as_str(), PUBLISHED_PLUGIN_BLOCK, SERVICE_WITH_PLUGIN_CHECK];
     let (mut server, mut edge) = (site.start_server(&config), site.start_edge(&config));
     let (good, broken) = (site.write_working_version(1), site.write_broken_version());
 
@@ -42,7 +43,7 @@ fn a_pushed_plugin_runs_on_server_and_edge_agent_unless_it_is_broken() {
     wait_until_rejected(&mut edge, &broken, &good);
     let mut server = site.start_server(&config);
     for (name, agent) in [("server", &mut server), ("edge", &mut edge)] {
-        site.wait_for_row(name, &[" rejected ", &sha256_of_file(&good)[7..19], "a trial run of check"]);
+        site.wait_for_plugin_show_row(name, &[" rejected ", &sha256_of_file(&good)[7..19], "a trial run of check"]);
         assert_eq!(wait_until_rejected(agent, &broken, &good)["Refusals"], 0, "{name} did not test the version again");
         assert!(
             !agent.output_lines().iter().any(|line| line.contains("Check is now critical")),
@@ -55,7 +56,8 @@ fn a_pushed_plugin_runs_on_server_and_edge_agent_unless_it_is_broken() {
 #[test]
 fn an_edge_agent_waits_for_a_trusted_precompiled_variant() {
     let site = Site::new();
-    let (_server, edge) = (site.start_server(&[]), site.start_edge(&[&site.trust, PUBLISHED_PLUGIN_BLOCK, CHECK]));
+    let (_server, edge) =
+        (site.start_server(&[]), site.start_edge(&[&site.trust, PUBLISHED_PLUGIN_BLOCK, SERVICE_WITH_PLUGIN_CHECK]));
     let (good, (foreign_key, _)) = (site.write_working_version(1), site.keygen("foreign.key"));
 
     assert!(site.run(&["plugin", "push", &good]).contains("If the cluster has edge agents, push again with -key"));
@@ -83,7 +85,8 @@ fn an_edge_agent_waits_for_a_trusted_precompiled_variant() {
 #[test]
 fn a_cached_precompiled_plugin_does_not_run_once_its_signing_key_is_untrusted() {
     let site = Site::new();
-    let (server, edge) = (site.start_server(&[]), site.start_edge(&[&site.trust, PUBLISHED_PLUGIN_BLOCK, CHECK]));
+    let (server, edge) =
+        (site.start_server(&[]), site.start_edge(&[&site.trust, PUBLISHED_PLUGIN_BLOCK, SERVICE_WITH_PLUGIN_CHECK]));
     let (good, (new_key, new_trust)) = (site.write_working_version(1), site.keygen("new.key"));
     site.push(&good);
     wait_until_running(&edge, &good);
@@ -94,7 +97,7 @@ fn a_cached_precompiled_plugin_does_not_run_once_its_signing_key_is_untrusted() 
         let warnings = site.run(&["validate", &site.config("edge", &[trust, PUBLISHED_PLUGIN_BLOCK])]);
         assert!(warnings.contains("is not trusted"), "{warnings}");
     }
-    let mut edge = site.start_edge(&[&new_trust, PUBLISHED_PLUGIN_BLOCK, CHECK]);
+    let mut edge = site.start_edge(&[&new_trust, PUBLISHED_PLUGIN_BLOCK, SERVICE_WITH_PLUGIN_CHECK]);
     let is_distrust = |line: &String| line.contains("which is not one of the keys of plugin_trust");
     poll_until(WAIT_TIMEOUT, "warning about the key", || edge.output_lines().iter().any(is_distrust).then_some(()));
     let _server = site.start_server(&[]);
@@ -107,7 +110,7 @@ fn a_cached_precompiled_plugin_does_not_run_once_its_signing_key_is_untrusted() 
 }
 
 #[test]
-fn a_rollback_target_keeps_its_precompiled_variants_after_another_push() {
+fn an_old_version_keeps_its_precompiled_variants_after_a_rollback_and_another_push() {
     let site = Site::new();
     let _server = site.start_server(&[]);
     let versions = [1, 2, 3, 4].map(|number| site.write_working_version(number));
@@ -117,7 +120,10 @@ fn a_rollback_target_keeps_its_precompiled_variants_after_another_push() {
     site.push(&versions[3]);
     roll_back();
 
-    wait_until_running(&site.start_edge(&[&site.trust, PUBLISHED_PLUGIN_BLOCK, CHECK]), &versions[0]);
+    wait_until_running(
+        &site.start_edge(&[&site.trust, PUBLISHED_PLUGIN_BLOCK, SERVICE_WITH_PLUGIN_CHECK]),
+        &versions[0],
+    );
     let shown = site.run(&["plugin", "show", "trivial"]);
     assert_eq!(shown.lines().filter(|line| line.contains("sha256:") && line.contains(ARCH)).count(), 3, "{shown}");
     assert_eq!(site.run(&["plugin", "list"]).lines().count(), 2, "the release is not listed as a plugin");
@@ -128,7 +134,7 @@ fn a_rollback_target_keeps_its_precompiled_variants_after_another_push() {
 #[test]
 fn a_signed_precompiled_file_can_be_pushed_and_runs_on_server_and_edge_agent() {
     let site = Site::new();
-    let config = [site.trust.as_str(), PUBLISHED_PLUGIN_BLOCK, CHECK];
+    let config = [site.trust.as_str(), PUBLISHED_PLUGIN_BLOCK, SERVICE_WITH_PLUGIN_CHECK];
     let (server, edge) = (site.start_server(&config), site.start_edge(&config));
     let file = site.path("trivial.cwasm").display().to_string();
     site.run(&["plugin", "compile", &site.write_working_version(1), "-target=portable", "-out", &file]);
@@ -156,9 +162,9 @@ fn write_release_of_another_engine(site: &Site, file: &str, offset: i32) -> Engi
 }
 
 #[test]
-fn an_agent_downloads_code_for_the_next_wasm_engine_without_reloading_the_plugin() {
+fn an_agent_prefetches_code_for_the_next_wasm_engine_without_reloading_the_plugin() {
     let site = Site::new();
-    let config = [site.trust.as_str(), PUBLISHED_PLUGIN_BLOCK, CHECK];
+    let config = [site.trust.as_str(), PUBLISHED_PLUGIN_BLOCK, SERVICE_WITH_PLUGIN_CHECK];
     let (_server, mut edge, good) =
         (site.start_server(&config), site.start_edge(&config), site.write_working_version(1));
     site.push(&good);
@@ -186,9 +192,9 @@ fn an_agent_downloads_code_for_the_next_wasm_engine_without_reloading_the_plugin
 }
 
 #[test]
-fn validate_reports_a_plugin_that_this_binary_cannot_load() {
+fn the_validate_command_warns_when_the_binary_cannot_load_a_plugin() {
     let site = Site::new();
-    let config = [site.trust.as_str(), PUBLISHED_PLUGIN_BLOCK, CHECK];
+    let config = [site.trust.as_str(), PUBLISHED_PLUGIN_BLOCK, SERVICE_WITH_PLUGIN_CHECK];
     let (_server, edge, good) = (site.start_server(&config), site.start_edge(&config), site.write_working_version(1));
     let validate = |lines: &[&str]| edge.run_cli(&["validate", &site.config("edge", lines)]).1;
     write_release_of_another_engine(&site, &good, -1);

@@ -25,15 +25,15 @@ use tempfile::TempDir;
 /// The timeout for each wait. It allows for several compilations on a busy machine.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The configuration of a published plugin. `CHECK` configures a check that uses the plugin.
+/// The configuration of a published plugin. `SERVICE_WITH_PLUGIN_CHECK` configures a check that uses the plugin.
 const PUBLISHED_PLUGIN_BLOCK: &str = r#"plugin "trivial" {}"#;
-const CHECK: &str = r#"service { name = "web" check { plugin = "trivial" interval = "1s" } }"#;
+const SERVICE_WITH_PLUGIN_CHECK: &str = r#"service { name = "web" check { plugin = "trivial" interval = "1s" } }"#;
 
 /// A directory with a signing key, and the addresses of a server and a client agent.
 struct Site {
     directory: TempDir,
     key: String,
-    /// The setting that trusts `key`.
+    /// The configuration line that makes an agent trust `key`.
     trust: String,
     server: Ipv4Addr,
     edge: Ipv4Addr,
@@ -127,7 +127,7 @@ impl Site {
     }
 
     /// Waits until `plugin show` has a line for the node with all of these parts.
-    fn wait_for_row(&self, node: &str, parts: &[&str]) {
+    fn wait_for_plugin_show_row(&self, node: &str, parts: &[&str]) {
         let is_row = |line: &str| line.starts_with(&format!("{node} ")) && parts.iter().all(|part| line.contains(part));
         poll_until(WAIT_TIMEOUT, &format!("row of {node} with {parts:?}"), || {
             self.try_run(&["plugin", "show", "trivial"]).ok()?.lines().any(is_row).then_some(())

@@ -5,7 +5,7 @@ use real::http::request;
 use super::*;
 
 #[test]
-fn a_token_sees_only_the_plugin_status_reports_that_it_may_read() {
+fn plugin_status_reports_are_filtered_by_acls() {
     let site = Site::new();
     let acl = |tokens: &str| format!(r#"acl {{ enabled = true default_policy = "deny" tokens {{ {tokens} }} }}"#);
     let _server = site.start_server(&[&acl(r#"initial_management = "root" agent = "root""#), PUBLISHED_PLUGIN_BLOCK]);
@@ -65,5 +65,5 @@ fn a_new_leader_reports_the_plugin_status_of_every_node() {
     servers.remove(leader).kill();
 
     counts("Nodes: 1 unreachable, 2 active, 1 not-reported");
-    site.wait_for_row(names[leader], &[" unreachable "]);
+    site.wait_for_plugin_show_row(names[leader], &[" unreachable "]);
 }

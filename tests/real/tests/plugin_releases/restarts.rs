@@ -21,7 +21,7 @@ fn install(site: &Site, file: impl AsRef<Path>) {
 fn start_with_rejected_version(site: &Site) -> (Agent, String, String) {
     let (good, broken) = (site.write_working_version(1), site.write_broken_version());
     install(site, &good);
-    let mut server = site.start_server(&[&local_plugin_block(site, ""), CHECK]);
+    let mut server = site.start_server(&[&local_plugin_block(site, ""), SERVICE_WITH_PLUGIN_CHECK]);
     wait_until_running(&server, &good);
     install(site, &broken);
     wait_until_rejected(&mut server, &broken, &good);
@@ -36,7 +36,7 @@ fn a_rejected_plugin_version_is_not_tested_again_until_the_operator_retries_it()
     let modified = || fs::metadata(site.path("server/plugins/state/trivial.json")).unwrap().modified().unwrap();
     let before = modified();
 
-    let mut server = site.start_server(&[&local_plugin_block(&site, ""), CHECK]);
+    let mut server = site.start_server(&[&local_plugin_block(&site, ""), SERVICE_WITH_PLUGIN_CHECK]);
 
     assert_eq!(wait_until_rejected(&mut server, &broken, &good)["Refusals"], 0);
     assert_eq!(modified(), before, "a restart does not write the state again");
@@ -54,14 +54,14 @@ fn an_untested_plugin_version_gets_its_trial_runs_after_a_restart() {
     let (good, broken, block) =
         (site.write_working_version(1), site.write_broken_version(), local_plugin_block(&site, ""));
     install(&site, &good);
-    let server = site.start_server(&[&block, CHECK]);
+    let server = site.start_server(&[&block, SERVICE_WITH_PLUGIN_CHECK]);
     wait_until_running(&server, &good);
-    // The agent saves nothing during trials, so a kill here leaves the same state as a crash at any point in the
-    // trials.
+    // Killing the agent here leaves the same state on disk as a crash during the trial runs of a new version, because
+    // the agent saves nothing during trial runs.
     server.kill();
     install(&site, &broken);
 
-    let mut server = site.start_server(&[&block, CHECK]);
+    let mut server = site.start_server(&[&block, SERVICE_WITH_PLUGIN_CHECK]);
 
     assert_eq!(wait_until_rejected(&mut server, &broken, &good)["Refusals"], 1);
 }
@@ -72,11 +72,12 @@ fn a_rejected_version_is_tested_again_after_its_plugin_block_changes() {
     let (server, good, broken) = start_with_rejected_version(&site);
     server.kill();
 
-    let mut server = site.start_server(&[&local_plugin_block(&site, "trials = 2"), CHECK]);
+    let mut server = site.start_server(&[&local_plugin_block(&site, "trials = 2"), SERVICE_WITH_PLUGIN_CHECK]);
     assert_eq!(wait_until_rejected(&mut server, &broken, &good)["Refusals"], 1);
     server.kill();
 
-    let server = site.start_server(&[&format!("plugin \"trivial\" {{ path = {broken:?} }}"), CHECK]);
+    let server =
+        site.start_server(&[&format!("plugin \"trivial\" {{ path = {broken:?} }}"), SERVICE_WITH_PLUGIN_CHECK]);
     assert_eq!(wait_for_plugin_status(&server, "/Serving/Digest", &sha256_of_file(&broken))["Swapped"], 0);
 
     site.config("server", &[]);
@@ -93,7 +94,7 @@ fn a_rejected_version_does_not_run_even_if_the_saved_working_version_is_damaged(
     server.kill();
     fs::write(&files_in(&site.path("server/plugins/active/trivial"))[0], b"damaged").unwrap();
 
-    let server = site.start_server(&[&local_plugin_block(&site, ""), CHECK]);
+    let server = site.start_server(&[&local_plugin_block(&site, ""), SERVICE_WITH_PLUGIN_CHECK]);
 
     assert!(
         wait_for_plugin_status(&server, "/Refused/Reason", "run `lictor plugin retry trivial`")["Serving"].is_null()
@@ -106,7 +107,7 @@ fn a_rejected_version_does_not_run_even_if_the_saved_working_version_is_damaged(
 fn a_damaged_copy_of_a_published_version_is_downloaded_again() {
     let site = Site::new();
     let (good, broken) = (site.write_working_version(1), site.write_broken_version());
-    let mut server = site.start_server(&[PUBLISHED_PLUGIN_BLOCK, CHECK]);
+    let mut server = site.start_server(&[PUBLISHED_PLUGIN_BLOCK, SERVICE_WITH_PLUGIN_CHECK]);
     site.run(&["plugin", "push", &good]);
     wait_until_running(&server, &good);
     site.run(&["plugin", "push", &broken]);
@@ -116,16 +117,16 @@ fn a_damaged_copy_of_a_published_version_is_downloaded_again() {
     fs::write(&saved, b"damaged").unwrap();
     fs::remove_dir_all(site.path("server/plugins/files")).unwrap();
 
-    let mut server = site.start_server(&[PUBLISHED_PLUGIN_BLOCK, CHECK]);
+    let mut server = site.start_server(&[PUBLISHED_PLUGIN_BLOCK, SERVICE_WITH_PLUGIN_CHECK]);
 
     wait_until_rejected(&mut server, &broken, &good);
     assert_eq!(fs::read(saved).unwrap(), fs::read(good).unwrap());
 }
 
 #[test]
-fn a_plugin_that_was_removed_while_the_agent_was_stopped_stops_running() {
+fn a_restarted_agent_does_not_run_a_plugin_that_was_removed_during_its_downtime() {
     let site = Site::new();
-    let config = [site.trust.as_str(), PUBLISHED_PLUGIN_BLOCK, CHECK];
+    let config = [site.trust.as_str(), PUBLISHED_PLUGIN_BLOCK, SERVICE_WITH_PLUGIN_CHECK];
     let (_server, edge, good) = (site.start_server(&[]), site.start_edge(&config), site.write_working_version(1));
     site.push(&good);
     wait_until_running(&edge, &good);
@@ -138,7 +139,7 @@ fn a_plugin_that_was_removed_while_the_agent_was_stopped_stops_running() {
 }
 
 #[test]
-fn a_new_version_is_rejected_if_it_lacks_a_plugin_kind_that_the_active_version_has() {
+fn a_new_version_must_implement_every_plugin_kind_of_the_active_version() {
     let site = Site::new();
     let good = site.write_working_version(1);
     install(&site, &good);
@@ -205,9 +206,13 @@ fn a_broken_notifier_version_is_rejected_without_sending_a_notification() {
 }
 
 #[test]
-fn validate_names_a_check_whose_plugin_is_not_declared() {
+fn the_validate_command_warns_when_a_check_uses_an_undeclared_plugin() {
     let site = Site::new();
     let warning = "uses the plugin \"trivial\", which has no plugin block";
-    assert!(site.run(&["validate", &site.config("server", &[CHECK])]).contains(warning));
-    assert!(!site.run(&["validate", &site.config("server", &[PUBLISHED_PLUGIN_BLOCK, CHECK])]).contains(warning));
+    assert!(site.run(&["validate", &site.config("server", &[SERVICE_WITH_PLUGIN_CHECK])]).contains(warning));
+    assert!(
+        !site
+            .run(&["validate", &site.config("server", &[PUBLISHED_PLUGIN_BLOCK, SERVICE_WITH_PLUGIN_CHECK])])
+            .contains(warning)
+    );
 }

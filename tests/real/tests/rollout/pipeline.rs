@@ -1,4 +1,5 @@
-//! A pipeline's token rolls out good and bad revisions to a fleet whose hub and sites all deny by default.
+//! A deployment pipeline uses its own token to roll out good and bad revisions. The hub and all sites have default-deny
+//! ACLs.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +26,7 @@ fn default_deny_flag(more_tokens: &str) -> String {
 /// Creates a token with a policy of its own, and returns its accessor ID.
 fn create_token(agent: &Agent, name: &str, secret: &str, rules: &str) -> Value {
     let create = |kind: &str, body: Value| {
-        poll_until(DEADLINE, &format!("{kind} {name}"), || {
+        poll_until(WAIT_TIMEOUT, &format!("{kind} {name}"), || {
             let path = format!("/v1/acl/{kind}?token={ROOT_TOKEN}");
             let response = request(agent.address, "PUT", &path, body.to_string().as_bytes());
             serde_json::from_slice::<Value>(&response.body).ok()
@@ -35,21 +36,21 @@ fn create_token(agent: &Agent, name: &str, secret: &str, rules: &str) -> Value {
     create("token", json!({"SecretID": secret, "Policies": [{"Name": name}]}))["AccessorID"].take()
 }
 
-struct Scene {
+struct PipelineFleet {
     fleet: Fleet,
     sites: Vec<Agent>,
     pipeline_accessor: Value,
 }
 
-impl Scene {
-    fn start(count: usize) -> Scene {
+impl PipelineFleet {
+    fn start(count: usize) -> PipelineFleet {
         let root = tempfile::tempdir().expect("a temporary directory");
         let mut hub = start_server(root.path(), "hub", unique_address(), &[&default_deny_flag("")]);
         hub.wait_for_leadership();
         let pipeline_accessor = create_token(&hub, "pipeline", PIPELINE_TOKEN, PIPELINE_RULES);
         let (_, invitation) = hub.run_cli(&["invite", "-site", "-token", ROOT_TOKEN, &format!("-uses={count}")]);
         let fleet = Fleet { root, hub, invitation: invitation.lines().next().expect("an invitation").to_owned() };
-        let mut scene = Scene { fleet, sites: Vec::new(), pipeline_accessor };
+        let mut scene = PipelineFleet { fleet, sites: Vec::new(), pipeline_accessor };
         scene.sites = (0..count).map(|number| scene.start_site(number, unique_address())).collect();
         for site in &mut scene.sites {
             site.wait_for_leadership();
@@ -73,7 +74,7 @@ impl Scene {
         start_server(self.fleet.root.path(), &format!("shop-{number}"), address, &arguments)
     }
 
-    /// Does the job of a service manager.
+    /// Restarts each site whose agent has exited, as a service manager would.
     fn restart_crashed_sites(&mut self) {
         for number in 0..self.sites.len() {
             if self.sites[number].has_exited() {
@@ -82,9 +83,9 @@ impl Scene {
         }
     }
 
-    /// Polls a route of the hub with the pipeline's token.
-    fn wait_for(&mut self, what: &str, path: &str, condition: impl Fn(&Value) -> bool) -> Value {
-        poll_until(DEADLINE, what, || {
+    /// Polls an HTTP endpoint of the hub with the pipeline's token.
+    fn wait_for_hub_json(&mut self, what: &str, path: &str, condition: impl Fn(&Value) -> bool) -> Value {
+        poll_until(WAIT_TIMEOUT, what, || {
             self.restart_crashed_sites();
             let separator = if path.contains('?') { '&' } else { '?' };
             Some(get(self.fleet.hub.address, &format!("{path}{separator}token={PIPELINE_TOKEN}"))).filter(&condition)
@@ -100,7 +101,7 @@ impl Scene {
                 && report["AppliedRevision"] == revision
                 && report["Converged"] == true
         };
-        self.wait_for(&format!("{count} healthy sites with revision {revision}"), "/v1/sites", |sites| {
+        self.wait_for_hub_json(&format!("{count} healthy sites with revision {revision}"), "/v1/sites", |sites| {
             sites.as_array().is_some_and(|sites| sites.iter().filter(is_healthy).count() == count)
         });
     }
@@ -135,14 +136,14 @@ impl Scene {
         let directory = directory.to_str().expect("a UTF-8 path");
         self.run_as_pipeline("apply", &["-detach", "-stages=10%,50%", wait, "-author=ci", "-message", name, directory]);
         let has_ended = |status: &Value| status["Rollout"]["Phase"] != "running";
-        self.wait_for("end of the rollout", "/v1/fleet/rollout", has_ended)["Rollout"]["Phase"].take()
+        self.wait_for_hub_json("end of the rollout", "/v1/fleet/rollout", has_ended)["Rollout"]["Phase"].take()
     }
 
     /// Checks each site directly, because the hub still shows the last report of a site that has just crashed.
     fn wait_until_all_sites_have_only_the_good_key_and_files(&mut self) {
         let expected = BTreeMap::from(["good.conf", "till.conf"].map(|name| (name.into(), "good".to_owned())));
         for site in 0..self.sites.len() {
-            poll_until(DEADLINE, &format!("key and files of the good revision at shop-{site}"), || {
+            poll_until(WAIT_TIMEOUT, &format!("key and files of the good revision at shop-{site}"), || {
                 self.restart_crashed_sites();
                 let mut connection = Connection::open(self.sites[site].address).ok()?;
                 connection.request("GET", "/v1/kv/config/version?raw", b"").ok().filter(|key| key.body == b"good")?;
@@ -156,11 +157,11 @@ impl Scene {
     /// Waits for an event of this kind about a revision, and returns all events about that revision, oldest first.
     fn wait_for_event(&mut self, revision: u64, kind: &str) -> Vec<Value> {
         let has_event = |events: &Value| events.as_array().into_iter().flatten().any(|event| event["Kind"] == kind);
-        let events = self.wait_for(kind, &format!("/v1/fleet/history?revision={revision}"), has_event);
+        let events = self.wait_for_hub_json(kind, &format!("/v1/fleet/history?revision={revision}"), has_event);
         events.as_array().expect("a list of events").iter().rev().cloned().collect()
     }
 
-    /// The actor and the kind of each event that is about the whole fleet.
+    /// Returns `ACTOR KIND` for each event that concerns the whole fleet rather than specific sites.
     fn fleet_events(&self, events: &[Value]) -> Vec<String> {
         let describe = |event: &Value| {
             let actor = if event["AccessorID"] == self.pipeline_accessor { "pipeline" } else { text(&event["Actor"]) };
@@ -175,15 +176,16 @@ fn text(value: &Value) -> &str {
 }
 
 #[test]
-fn every_site_ends_on_the_good_revision_after_three_bad_ones_and_the_history_says_why() {
-    let mut scene = Scene::start(std::env::var("SITES").map_or(4, |count| count.parse().unwrap()));
+fn three_bad_revisions_are_undone_at_every_site_and_the_history_records_each_cause() {
+    let mut scene = PipelineFleet::start(std::env::var("SITES").map_or(4, |count| count.parse().unwrap()));
     let (stored, started, passed) = ("pipeline revision-stored", "pipeline rollout-started", "hub stage-passed");
 
     assert_eq!(scene.roll_out("good", "-wait=1s"), "complete");
     let events = scene.wait_for_event(1, "rollout-complete");
     assert_eq!(scene.fleet_events(&events), [stored, started, passed, passed, passed, "hub rollout-complete"]);
 
-    // A short wait would also let the hub fail a crashing site before the site has reverted.
+    // The crashing revision uses a long wait. With a short wait, the hub could mark a crashing site as failed before
+    // the site has reverted.
     for (revision, name, wait, kind, cause) in [
         (2, "failing", "-wait=1s", "site-failed", "check service:till is critical"),
         (3, "unknown", "-wait=1s", "site-rejected", r#"the command "unknown" is not in the site's fleet.commands"#),

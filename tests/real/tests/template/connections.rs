@@ -1,4 +1,5 @@
-//! Templates with many keys share connections where the agent can stream, and fall back to blocking queries elsewhere.
+//! A template with many keys shares connections among the keys if the agent supports streaming. Otherwise the template
+//! falls back to blocking queries.
 
 use real::http::get;
 
@@ -15,13 +16,13 @@ fn render_and_change_keys(agent: &Agent, folder: &Path, count: usize) -> Running
     put(agent.address, "/v1/kv/tree/first", "-");
     let running =
         RunningCommand::start(template_command(folder, agent.address, &["-config=config.hcl", "-template=t:out"]));
-    wait_for(&folder.join("out"), "-");
+    wait_for_file_content(&folder.join("out"), "-");
     let last = format!("a%20b/{}", count - 1);
     for (key, value, expected) in
         [("a%20b/0", "a", "-a"), (&last, "b", "-ab"), ("tree/next", "c", "-cab"), (&last, "d", "-cad")]
     {
         put(agent.address, &format!("/v1/kv/{key}"), value);
-        wait_for(&folder.join("out"), expected);
+        wait_for_file_content(&folder.join("out"), expected);
     }
     running
 }
@@ -41,7 +42,7 @@ fn a_template_can_watch_many_keys_without_exceeding_the_connection_limit() {
     agent.kill();
     let _agent = start();
     put(address, "/v1/kv/a%20b/0", "e");
-    wait_for(&folder.join("out"), "-ced");
+    wait_for_file_content(&folder.join("out"), "-ced");
 }
 
 #[test]

@@ -66,7 +66,7 @@ fn a_template_reports_an_error_while_vault_is_sealed() {
         &config,
         &[r#"{{ (secret "app").Data.password }}"#, r#"{{ key "k" }}"#],
     );
-    wait_for(&directory.path().join("out0"), "hunter2");
+    wait_for_file_content(&directory.path().join("out0"), "hunter2");
 
     is_sealed.store(true, Ordering::SeqCst);
     let states = wait_for_error(&agent, "vault.read(app): Vault responded with status 503: Vault is sealed");
@@ -113,7 +113,7 @@ fn a_template_reports_an_error_while_acls_deny_access_to_its_key() {
 }
 
 #[test]
-fn validate_warns_about_templates_and_addresses_that_cannot_work() {
+fn the_validate_command_warns_about_unusable_templates_and_addresses() {
     let directory = tempfile::tempdir().unwrap();
     let template = |text: &str| format!(r#"template {{ contents = {text:?} destination = "out" }}"#);
     let with_vault = template(r#"{{ secret "a" }}"#) + r#" vault { address = "http://127.0.0.1:8200" }"#;

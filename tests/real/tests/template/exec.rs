@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use super::*;
 
 /// The child program: a shell script that logs the signals it receives, and writes its PID once its traps are set.
-const PROGRAM: &str = "#!/bin/sh
+const SIGNAL_LOGGING_SCRIPT: &str = "#!/bin/sh
 for name in HUP ALRM; do trap \"echo $name >>log\" $name; done
 trap 'echo INT >>log; exit 0' INT
 trap 'exit 7' TERM
@@ -13,13 +13,13 @@ echo $$ >pid; echo started >>log
 while :; do sleep 0.05; done
 ";
 
-/// Starts exec mode with a template of the file `input`, and waits for the program.
+/// Starts exec mode with a template that renders the file `input`, and waits until the child program has started.
 fn start_exec_mode(folder: &Path, words: &[&str]) -> RunningCommand {
-    write_executable_script(folder, "program", PROGRAM);
+    write_executable_script(folder, "program", SIGNAL_LOGGING_SCRIPT);
     write_config_file(folder, "input", "1");
     write_config_file(folder, "t", r#"{{ file "input" }}"#);
     let running = start_with_log_file(folder, words);
-    wait_for(&folder.join("log"), "started\n");
+    wait_for_file_content(&folder.join("log"), "started\n");
     running
 }
 
@@ -53,15 +53,15 @@ fn change_input(folder: &Path, text: &str) {
 }
 
 #[test]
-fn a_program_survives_its_reload_signal_and_receives_other_signals() {
+fn the_exec_child_keeps_running_after_a_reload_signal_and_receives_forwarded_signals() {
     for command in ["./program", "./program -flag=1"] {
         let directory = tempfile::tempdir().unwrap();
         let (folder, log) = (directory.path(), directory.path().join("log"));
         let mut running = start_exec_mode(folder, &["-exec", command, "-exec-reload-signal=SIGHUP"]);
         change_input(folder, "2");
-        wait_for(&log, "started\nHUP\n");
+        wait_for_file_content(&log, "started\nHUP\n");
         running.signal(Signal::ALARM);
-        wait_for(&log, "started\nHUP\nALRM\n");
+        wait_for_file_content(&log, "started\nHUP\nALRM\n");
         running.signal(Signal::INT);
         assert_eq!(running.wait_for_exit_code(), Some(12));
         assert_eq!(fs::read_to_string(log).unwrap(), "started\nHUP\nALRM\nINT\n");
@@ -86,7 +86,7 @@ fn signals_are_forwarded_in_once_mode_and_during_the_exec_splay_delay() {
         let mut running = start_exec_mode(folder, &["-exec=./program", flag]);
         if flag != "-once" {
             change_input(folder, "2");
-            wait_for(&folder.join("out"), "2");
+            wait_for_file_content(&folder.join("out"), "2");
         }
         running.signal(Signal::TERM);
         assert_eq!(running.wait_for_exit_code(), Some(7), "{flag}");
@@ -100,10 +100,10 @@ fn a_template_process_without_a_child_ignores_sigwinch_but_exits_on_sigterm() {
     write_config_file(folder, "input", "1");
     write_config_file(folder, "t", r#"{{ file "input" }}"#);
     let mut running = RunningCommand::start(template_command(folder, unique_address(), &["-template=t:out"]));
-    wait_for(&folder.join("out"), "1");
+    wait_for_file_content(&folder.join("out"), "1");
     running.signal(Signal::WINCH);
     change_input(folder, "2");
-    wait_for(&folder.join("out"), "2");
+    wait_for_file_content(&folder.join("out"), "2");
     running.signal(Signal::TERM);
     assert_eq!(running.wait_for_exit_code(), Some(12));
 }
@@ -127,10 +127,11 @@ fn a_stop_signal_during_a_reload_is_not_lost() {
         let words = ["-exec=./program", "-exec-kill-signal=SIGALRM", "-exec-kill-timeout=1h"];
         let mut running = start_exec_mode(folder, &words);
         running.signal(Signal::HUP);
-        wait_for(&log, "started\nALRM\n");
+        wait_for_file_content(&log, "started\nALRM\n");
         running.signal(signal);
         if signal == Signal::INT {
-            // SIGINT is the kill signal of `lictor template`. Unlike SIGTERM, it is not forwarded to the child.
+            // Stop the child directly. `lictor template` forwards SIGTERM to the child, but treats SIGINT as its own
+            // kill signal and does not forward it.
             kill_process(Pid::from_raw(program_pid(folder).parse().unwrap()).unwrap(), Signal::TERM).unwrap();
         }
         assert_eq!(running.wait_for_exit_code(), Some(12));
@@ -146,9 +147,9 @@ fn stopping_a_wrapper_script_also_ends_its_children() {
     let mut running = start_exec_mode(folder, &["-exec=./wrapper", "-exec-kill-timeout=5s"]);
     let first = program_pid(folder);
     running.signal(Signal::ALARM);
-    wait_for(&log, "started\nwrapper\n");
+    wait_for_file_content(&log, "started\nwrapper\n");
     change_input(folder, "2");
-    wait_for(&log, "started\nwrapper\nstarted\n");
+    wait_for_file_content(&log, "started\nwrapper\nstarted\n");
     wait_for_exit(&first);
     running.signal(Signal::INT);
     assert_eq!(running.wait_for_exit_code(), Some(12));
@@ -156,7 +157,7 @@ fn stopping_a_wrapper_script_also_ends_its_children() {
 }
 
 #[test]
-fn a_child_that_exits_leaves_no_background_process() {
+fn background_processes_are_stopped_when_the_exec_child_exits() {
     for command in ["-exec=./wrapper", "-exec=./wrapper; exit 3"] {
         let directory = tempfile::tempdir().unwrap();
         let folder = directory.path();
@@ -181,25 +182,25 @@ fn a_failed_reload_keeps_the_child_running() {
     running.signal(Signal::HUP);
     wait_for_message(folder, "misspelled");
     running.signal(Signal::ALARM);
-    wait_for(&log, "started\nALRM\n");
+    wait_for_file_content(&log, "started\nALRM\n");
 
     write_config_file(folder, "t", r#"{{ file "late" }}"#);
     running.signal(Signal::HUP);
     wait_for_message(folder, "the child process has not started: templates are waiting for file(late)");
     write_config_file(folder, "late", "x");
-    wait_for(&log, "started\nALRM\nINT\nstarted\n");
+    wait_for_file_content(&log, "started\nALRM\nINT\nstarted\n");
     running.signal(Signal::INT);
     assert_eq!(running.wait_for_exit_code(), Some(12));
 }
 
 #[test]
-fn a_stop_signal_during_a_restart_reaches_the_old_child_and_no_new_child_starts() {
+fn a_stop_signal_during_a_restart_reaches_the_old_child_and_cancels_the_restart() {
     let directory = tempfile::tempdir().unwrap();
     let (folder, log) = (directory.path(), directory.path().join("log"));
     let mut running =
         start_exec_mode(folder, &["-exec=./program", "-exec-kill-signal=SIGALRM", "-exec-kill-timeout=1h"]);
     change_input(folder, "2");
-    wait_for(&log, "started\nALRM\n");
+    wait_for_file_content(&log, "started\nALRM\n");
     running.signal(Signal::TERM);
     assert_eq!(running.wait_for_exit_code(), Some(7));
     assert_eq!(fs::read_to_string(log).unwrap(), "started\nALRM\n");
@@ -218,7 +219,7 @@ fn killing_a_child_after_the_timeout_is_logged() {
 }
 
 #[test]
-fn an_outage_causes_a_single_warning_instead_of_one_per_key() {
+fn an_agent_outage_causes_a_single_warning_instead_of_one_per_watched_key() {
     let directory = tempfile::tempdir().unwrap();
     let folder = directory.path();
     write_config_file(

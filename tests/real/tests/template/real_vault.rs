@@ -59,7 +59,7 @@ impl Vault {
     }
 
     /// Waits until the rendered file differs from `previous`.
-    fn next_output(&self, previous: &str) -> String {
+    fn wait_for_changed_output(&self, previous: &str) -> String {
         let read = || fs::read_to_string(self.directory.path().join("out")).ok();
         poll_until(AGENT_TIMEOUT * 2, "a new file", || read().filter(|text| text != previous))
     }
@@ -75,23 +75,23 @@ fn a_template_is_rendered_again_when_its_vault_secret_changes() {
     let words = [&format!("-vault-token={wrapped}"), "-vault-unwrap-token", "-vault-default-lease-duration=1s"];
     let text = r#"{{ secrets "secret" }} {{ with secret "secret/app" }}{{ .Data.data.password }}{{ end }}"#;
     let reader = RunningCommand::start(vault.lictor_template_command(text, &words));
-    assert_eq!(vault.next_output(""), "[app] one");
+    assert_eq!(vault.wait_for_changed_output(""), "[app] one");
 
-    // The template creates a token, which must be renewed up to its maximum TTL. That TTL is longer than the renewal
-    // period of the reader's token.
+    // This second template creates a token, which must be renewed up to its maximum TTL. That TTL is longer than the
+    // renewal period of the token that `reader` uses.
     let text = r#"{{ with secret "auth/token/create" "policies=reader" "ttl=6s" "explicit_max_ttl=15s" }}{{ .Auth.ClientToken }}{{ end }}"#;
     let folder = vault.directory.path();
     write_config_file(folder, "token.ctmpl", text);
     let mut command = template_command(folder, unique_address(), &["-template=token.ctmpl:token:echo >>tokens"]);
     vault.set_vault_environment(&mut command);
     let _creator = RunningCommand::start(command);
-    wait_for(&folder.join("tokens"), "\n");
+    wait_for_file_content(&folder.join("tokens"), "\n");
     let lookup = format!("token lookup {}", fs::read_to_string(folder.join("token")).unwrap());
     poll_until(AGENT_TIMEOUT, "a renewal", || vault.run(&lookup).contains("last_renewal").then_some(()));
-    wait_for(&folder.join("tokens"), "\n\n");
+    wait_for_file_content(&folder.join("tokens"), "\n\n");
 
     vault.run("kv put secret/app password=two");
-    assert_eq!(vault.next_output("[app] one"), "[app] two");
+    assert_eq!(vault.wait_for_changed_output("[app] one"), "[app] two");
     drop(reader);
 }
 
@@ -108,12 +108,12 @@ fn a_vault_certificate_is_reused_until_it_is_due_for_renewal() {
         )
     };
     let running = RunningCommand::start(vault.lictor_template_command(&text("3s"), &[]));
-    vault.next_output(&vault.next_output(""));
+    vault.wait_for_changed_output(&vault.wait_for_changed_output(""));
     drop(running);
     fs::remove_file(vault.directory.path().join("out")).unwrap();
     let [first, second] = [(); 2].map(|()| {
         expect_success(vault.lictor_template_command(&text("1h"), &["-once"]).output().unwrap());
-        vault.next_output("")
+        vault.wait_for_changed_output("")
     });
     assert_eq!((first.matches("-----BEGIN").count(), &first), (3, &second));
 }

@@ -28,15 +28,16 @@ fn a_template_keeps_listing_a_healthy_service_across_an_agent_restart() {
     agent.kill();
     fs::remove_file(folder.join("log")).unwrap();
     let _agent = start("1000h");
-    // Wait for a marker service to be synced, which shows that the agent has also compared its checks with the catalog.
+    // Register a marker service and wait until it reaches the catalog. By then, the agent has also compared its checks
+    // with the catalog.
     put(address, "/v1/agent/service/register", r#"{"Name": "marker"}"#);
     poll_until(AGENT_TIMEOUT, "the first sync", || get(address, "/v1/catalog/services").get("marker").map(drop));
     put(address, "/v1/kv/k", "!");
-    wait_for(&folder.join("log"), "up!;");
+    wait_for_file_content(&folder.join("log"), "up!;");
 }
 
 #[test]
-fn a_failed_command_shows_in_a_metric_until_a_retry_succeeds() {
+fn a_metric_reports_a_failed_template_command_until_a_retry_succeeds() {
     let directory = tempfile::tempdir().unwrap();
     let shown = directory.path().display();
     let config = format!(r#"template {{ contents = "x" destination = "{shown}/out" command = "rm {shown}/flag" }}"#);
@@ -84,5 +85,5 @@ fn a_template_keeps_listing_a_healthy_service_when_its_client_agent_leaves_and_r
     });
     put(seed, "/v1/kv/k", "!");
     let _client = Agent::start_member(folder, "c1", address, &[seed], &[&config]);
-    wait_for(&folder.join("log"), "up!;");
+    wait_for_file_content(&folder.join("log"), "up!;");
 }

@@ -17,8 +17,8 @@ pub(super) struct MockVault {
 
 impl MockVault {
     /// Starts the server. `respond` receives the path below `/v1/` and the number of earlier requests for that path.
-    /// It also answers the mount lookups of paths that start with `team`. The fields `location` and `date` of its
-    /// response become headers.
+    /// Mount lookups are passed to `respond` only for paths that start with `team`. If the JSON from `respond` has the
+    /// fields `location` or `date`, they become response headers.
     pub(super) fn start(respond: impl Fn(&str, usize) -> (u16, Value) + Send + 'static) -> MockVault {
         let listener = TcpListener::bind((unique_address(), 0)).expect("a free port");
         let vault = MockVault {
@@ -82,7 +82,7 @@ fn secrets_are_read_listed_and_written() {
 {{ with secret "auth/token/create" (printf "policies=%v" (secret "/old/app").LeaseDuration) }}{{ .Auth.ClientToken }}{{ end }}"#;
     let done = vault.lictor_template_command(directory.path(), text, &["-once"]).output().unwrap();
     assert_eq!(exit_code_and_stderr(&done), (Some(0), String::new()));
-    wait_for(&directory.path().join("out"), "{\"password\":\"p\",\"port\":12345678} true [a b] []\nchild");
+    wait_for_file_content(&directory.path().join("out"), "{\"password\":\"p\",\"port\":12345678} true [a b] []\nchild");
     assert_eq!(vault.request_count(r#"PUT auth/token/create t0ken {"policies":"60"}"#), 1);
     let done = vault
         .lictor_template_command(directory.path(), r#"{{ secret "kv/none" }}"#, &["-once", "-vault-retry=false"])
@@ -106,7 +106,7 @@ fn the_vault_token_and_leases_are_renewed_and_an_expiring_secret_is_replaced() {
     let directory = tempfile::tempdir().unwrap();
     let text = r#"{{ with secret "db/creds/app" }}{{ .Data.user }}{{ end }}"#;
     let _running = RunningCommand::start(vault.lictor_template_command(directory.path(), text, &[]));
-    wait_for(&directory.path().join("out"), "u2");
+    wait_for_file_content(&directory.path().join("out"), "u2");
     assert_eq!(vault.request_count(r#"PUT sys/leases/renew t0ken {"lease_id":"l1"}"#), 1);
     poll_until(AGENT_TIMEOUT, "renewals of the token", || {
         (vault.request_count("PUT auth/token/renew-self t0ken") >= 3).then_some(())
@@ -128,11 +128,11 @@ fn secrets_are_fetched_again_when_the_wrapped_token_file_changes() {
         r#"{{ with secret "a" }}{{ .Data.count }}{{ end }}"#,
         &words,
     ));
-    wait_for(&folder.join("out"), "0");
+    wait_for_file_content(&folder.join("out"), "0");
     running.signal(Signal::HUP);
-    wait_for(&folder.join("out"), "1");
+    wait_for_file_content(&folder.join("out"), "1");
     fs::rename(write_config_file(folder, "next", r#"{"token": "outer1"}"#), folder.join("token")).unwrap();
-    wait_for(&folder.join("out"), "2");
+    wait_for_file_content(&folder.join("out"), "2");
     let requests = ["PUT sys/wrapping/unwrap outer0", "GET a inner0", "PUT sys/wrapping/unwrap outer1", "GET a inner1"];
     assert_eq!(requests.map(|request| vault.request_count(request)), [1, 2, 1, 1]);
 }
@@ -197,7 +197,7 @@ fn secrets_reach_neither_the_log_nor_the_api() {
 }
 
 #[test]
-fn one_redirect_from_a_standby_node_is_followed() {
+fn the_vault_client_follows_at_most_one_redirect_from_a_standby_node() {
     let active = MockVault::start(|path, _| match path {
         "a" => (200, json!({"data": {"v": "x"}})),
         _ => (307, json!({"location": "unused"})),
@@ -218,7 +218,7 @@ fn one_redirect_from_a_standby_node_is_followed() {
         )
     };
     assert_eq!(run(r#"{{ (secret "a" "k=v").Data.v }}"#), (Some(0), String::new()));
-    wait_for(&directory.path().join("out"), "x");
+    wait_for_file_content(&directory.path().join("out"), "x");
     assert_eq!(active.request_count(r#"PUT a t0ken {"k":"v"}"#), 1);
     let (code, text) = run(r#"{{ secret "b" }}"#);
     assert!(code == Some(14) && text.contains("only one redirect"), "{text}");

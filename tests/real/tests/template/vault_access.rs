@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use real::servers::mock_server;
+use real::servers::start_mock_server;
 use rustls::pki_types::PrivatePkcs8KeyDer;
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 use serde_json::{Value, json};
@@ -25,7 +25,7 @@ fn render_once(command: &mut Command, folder: &Path) -> String {
 }
 
 #[test]
-fn rate_limited_secrets_share_one_lookup_of_their_mount() {
+fn secrets_in_the_same_mount_share_one_mount_lookup_even_if_reads_are_rate_limited() {
     let lookups = Arc::new(AtomicUsize::new(0));
     let counter = Arc::clone(&lookups);
     let vault = MockVault::start(move |path, count| match count {
@@ -43,7 +43,7 @@ fn rate_limited_secrets_share_one_lookup_of_their_mount() {
 }
 
 #[test]
-fn a_list_survives_the_upgrade_of_its_mount_to_kv_version_2() {
+fn listing_secrets_still_works_after_the_mount_is_upgraded_to_kv_version_2() {
     let is_upgraded = AtomicBool::new(false);
     let vault = MockVault::start(move |path, _| match path {
         "team?list=true" if !is_upgraded.swap(true, Ordering::SeqCst) => (200, json!({"data": {"keys": ["a"]}})),
@@ -55,7 +55,7 @@ fn a_list_survives_the_upgrade_of_its_mount_to_kv_version_2() {
     let words = ["-vault-default-lease-duration=1s", "-template=t:copy:cat copy >>history"];
     let _running =
         RunningCommand::start(vault.lictor_template_command(directory.path(), r#"{{ secrets "team" }}"#, &words));
-    wait_for(&directory.path().join("history"), "[a][a b]");
+    wait_for_file_content(&directory.path().join("history"), "[a][a b]");
 }
 
 #[test]
@@ -88,7 +88,7 @@ fn listing_an_invalid_path_is_an_error_and_not_an_empty_list() {
 }
 
 #[test]
-fn a_token_that_a_sink_of_vault_agent_has_wrapped_is_unwrapped_on_request() {
+fn a_wrapped_token_from_vault_agent_is_unwrapped_only_if_unwrap_token_is_set() {
     let vault = MockVault::start(|path, _| match path {
         "sys/wrapping/unwrap" => (200, json!({"auth": null, "data": {"token": "inner"}})),
         _ => (200, json!({"data": {"v": "x"}})),
@@ -110,7 +110,8 @@ fn read_request_line(stream: impl Read) -> io::Result<String> {
     Ok(head.lines().next().unwrap_or_default().to_owned())
 }
 
-/// Acts as an HTTP proxy and as the Vault behind it. Every secret has the request lines that both have received.
+/// Acts as an HTTP proxy and as the Vault server behind it. The returned secret contains two request lines: the one
+/// sent to the proxy and the one sent to Vault.
 fn answer_as_proxy_and_vault(mut stream: TcpStream, config: &Arc<ServerConfig>) -> io::Result<()> {
     let tunnel = read_request_line(&stream)?;
     stream.write_all(b"HTTP/1.1 200 OK\r\n\r\n")?;
@@ -121,13 +122,13 @@ fn answer_as_proxy_and_vault(mut stream: TcpStream, config: &Arc<ServerConfig>) 
 }
 
 #[test]
-fn vault_is_reached_through_https_proxy_below_a_path_with_a_ca_from_the_environment() {
+fn environment_variables_set_the_proxy_path_prefix_and_ca_of_the_vault_client() {
     let issued = rcgen::generate_simple_self_signed(["vault.invalid".to_owned()]).unwrap();
     let key = PrivatePkcs8KeyDer::from(issued.signing_key.serialize_der());
     let config = ServerConfig::builder().with_no_client_auth();
     let config = Arc::new(config.with_single_cert(vec![issued.cert.der().clone()], key.into()).unwrap());
-    // The command closes the connection if it rejects the certificate.
-    let proxy = mock_server(move |stream| drop(answer_as_proxy_and_vault(stream, &config)));
+    // Ignore I/O errors, because `lictor template` closes the connection if it rejects the certificate.
+    let proxy = start_mock_server(move |stream| drop(answer_as_proxy_and_vault(stream, &config)));
     let directory = tempfile::tempdir().unwrap();
     write_config_file(directory.path(), "t", r#"{{ (secret "a//b").Data.lines }}"#);
     let words = ["-template=t:out", "-vault-retry=false", "-vault-renew-token=false", "-vault-token=t0ken"];
@@ -142,7 +143,7 @@ fn vault_is_reached_through_https_proxy_below_a_path_with_a_ca_from_the_environm
 }
 
 #[test]
-fn the_reason_in_a_proxys_error_page_is_reported_on_one_line_without_secrets() {
+fn an_http_error_page_is_summarized_on_one_line_without_secrets() {
     let long = "x".repeat(5_000);
     for (status, body, expected) in [
         (503, "no healthy\u{7}upstream\nsecond line", ": no healthy upstream"),
@@ -155,7 +156,7 @@ fn the_reason_in_a_proxys_error_page_is_reported_on_one_line_without_secrets() {
     ] {
         let response =
             format!("HTTP/1.1 {status} X\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{body}", body.len());
-        let proxy = mock_server(move |mut stream| {
+        let proxy = start_mock_server(move |mut stream| {
             drop(read_request_line(&stream).and_then(|_| stream.write_all(response.as_bytes())));
         });
         let directory = tempfile::tempdir().unwrap();

@@ -9,11 +9,11 @@ use serde_json::{Value, json};
 use super::vault::MockVault;
 use super::*;
 
-const SPLIT: &str =
+const SPLIT_INTO_FILES_TEMPLATE: &str =
     r#"{{ .Cert }}{{ .Key | writeToFile "key" "" "" "0600" }}{{ .CA | writeToFile "ca" "" "" "0644" }}"#;
 
-/// Returns Vault's data for a certificate of an intermediate CA.
-fn issue(from_year: i32, until_year: i32) -> Value {
+/// Returns Vault's response data for a leaf certificate that is signed by an intermediate CA.
+fn issue_certificate(from_year: i32, until_year: i32) -> Value {
     let params = |name: &str, is_ca| {
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::CommonName, name);
@@ -29,17 +29,17 @@ fn issue(from_year: i32, until_year: i32) -> Value {
 }
 
 fn issuing_vault(from_year: i32, until_year: i32) -> MockVault {
-    MockVault::start(move |_, _| (200, json!({"data": issue(from_year, until_year)})))
+    MockVault::start(move |_, _| (200, json!({"data": issue_certificate(from_year, until_year)})))
 }
 
-/// Issues certificates that are valid, and not due for replacement for years.
+/// Starts a mock Vault whose certificates are valid and are not due for replacement for years.
 fn vault_with_recent_certificates() -> MockVault {
     let days = UNIX_EPOCH.elapsed().expect("the clock is set").as_secs() / 86_400;
     let past_year = 1970 + i32::try_from(days / 366).expect("a year");
     issuing_vault(past_year, past_year + 10)
 }
 
-/// The status is invalid, so every request fails.
+/// Starts a mock Vault that responds with an invalid HTTP status code, so that every request fails.
 fn unreachable_vault() -> MockVault {
     MockVault::start(|_, _| (0, Value::Null))
 }
@@ -58,17 +58,17 @@ fn run_once(vault: &MockVault, folder: &Path, name: &str, body: &str) -> Option<
 }
 
 /// Returns the contents of every file except the template.
-fn files(folder: &Path) -> BTreeMap<String, String> {
+fn read_output_files(folder: &Path) -> BTreeMap<String, String> {
     let names = fs::read_dir(folder).expect("a directory").flatten().flat_map(|entry| entry.file_name().into_string());
     let read = |name: String| Some((name.clone(), fs::read_to_string(folder.join(name)).ok()?));
     names.filter(|name| name != "t").filter_map(read).collect()
 }
 
 #[test]
-fn a_restart_changes_no_file_and_runs_no_command_with_or_without_vault() {
+fn a_restart_does_not_rewrite_files_or_run_commands_whether_vault_is_up_or_down() {
     let (online, offline) = (vault_with_recent_certificates(), unreachable_vault());
     for body in [
-        SPLIT,
+        SPLIT_INTO_FILES_TEMPLATE,
         r#"{{ .Cert }}{{ if .Key }}{{ .Key | writeToFile (printf "%s.pem" "key") "" "" "0600" }}{{ end }}"#,
         r#"{{ .Cert | writeToFile "cert" "" "" "0644" }}{{ .Key | writeToFile "key" "" "" "0600" }}"#,
         r#"{{ .Cert }}{{ .Key }}{{ .CA | writeToFile "all" "" "" "0644" }}{{ .Cert | writeToFile "all" "" "" "0644" "append" }}"#,
@@ -78,10 +78,10 @@ fn a_restart_changes_no_file_and_runs_no_command_with_or_without_vault() {
         let directory = tempfile::tempdir().unwrap();
         let folder = directory.path();
         assert_eq!(run_once(&online, folder, "web", body), Some(0), "{body}");
-        let first = files(folder);
+        let first = read_output_files(folder);
         assert!(first["runs"] == "\n" && first.values().any(|text| text.contains("PRIVATE KEY")), "{body}");
         for vault in [&online, &offline] {
-            assert_eq!((run_once(vault, folder, "web", body), &files(folder)), (Some(0), &first), "{body}");
+            assert_eq!((run_once(vault, folder, "web", body), &read_output_files(folder)), (Some(0), &first), "{body}");
         }
     }
 }
@@ -95,29 +95,36 @@ fn incomplete_or_mismatched_files_stay_unchanged_until_vault_issues_a_certificat
     {
         let directory = tempfile::tempdir().unwrap();
         let folder = directory.path();
-        assert_eq!(run_once(&online, folder, "web", SPLIT), Some(0));
+        assert_eq!(run_once(&online, folder, "web", SPLIT_INTO_FILES_TEMPLATE), Some(0));
         fs::write(folder.join(file), text).unwrap();
-        let before = files(folder);
-        assert_eq!((run_once(&offline, folder, name, SPLIT), &files(folder)), (Some(14), &before), "{file}");
-        assert_eq!(run_once(&online, folder, name, SPLIT), Some(0));
-        let after = files(folder);
+        let before = read_output_files(folder);
+        assert_eq!(
+            (run_once(&offline, folder, name, SPLIT_INTO_FILES_TEMPLATE), &read_output_files(folder)),
+            (Some(14), &before),
+            "{file}"
+        );
+        assert_eq!(run_once(&online, folder, name, SPLIT_INTO_FILES_TEMPLATE), Some(0));
+        let after = read_output_files(folder);
         assert!(["out", "key", "ca"].iter().all(|part| after[*part] != before[*part]), "{file}");
     }
 }
 
 #[test]
-fn without_vault_the_child_starts_with_a_certificate_that_is_due_or_ahead_of_the_clock() {
+fn the_child_starts_while_vault_is_down_even_if_the_certificate_is_due_for_renewal_or_not_yet_valid() {
     for (from_year, until_year) in [(2001, 2200), (2150, 2200)] {
         let directory = tempfile::tempdir().unwrap();
         let folder = directory.path();
-        assert_eq!(run_once(&issuing_vault(from_year, until_year), folder, "web", SPLIT), Some(0));
-        let mut expected = files(folder);
+        assert_eq!(run_once(&issuing_vault(from_year, until_year), folder, "web", SPLIT_INTO_FILES_TEMPLATE), Some(0));
+        let mut expected = read_output_files(folder);
         expected.insert("started".to_owned(), String::new());
         let settings = tempfile::tempdir().unwrap();
         let config = write_config_file(settings.path(), "c.hcl", "vault { lease_renewal_threshold = 0.01 }");
-        let mut restart = command(&unreachable_vault(), folder, "web", SPLIT);
+        let mut restart = command(&unreachable_vault(), folder, "web", SPLIT_INTO_FILES_TEMPLATE);
         restart.args([&format!("-config={config}"), "-exec=touch started"]);
-        assert_eq!((RunningCommand::start(restart).wait_for_exit_code(), files(folder)), (Some(0), expected));
+        assert_eq!(
+            (RunningCommand::start(restart).wait_for_exit_code(), read_output_files(folder)),
+            (Some(0), expected)
+        );
     }
 }
 
@@ -127,6 +134,6 @@ fn the_key_file_is_kept_if_the_certificate_cannot_be_written() {
     let folder = directory.path();
     fs::write(folder.join("key"), "previous").unwrap();
     fs::create_dir(folder.join("out")).unwrap();
-    assert_eq!(run_once(&issuing_vault(2001, 2200), folder, "web", SPLIT), Some(14));
-    assert_eq!(files(folder), [("key".to_owned(), "previous".to_owned())].into());
+    assert_eq!(run_once(&issuing_vault(2001, 2200), folder, "web", SPLIT_INTO_FILES_TEMPLATE), Some(14));
+    assert_eq!(read_output_files(folder), [("key".to_owned(), "previous".to_owned())].into());
 }

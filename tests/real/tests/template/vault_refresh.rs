@@ -1,4 +1,4 @@
-//! When secrets without a lease are fetched again, whatever the local clock says.
+//! Tests the time at which a template refetches a secret that has no lease, including when the local clock is wrong.
 
 use std::time::UNIX_EPOCH;
 
@@ -10,7 +10,7 @@ use super::*;
 
 const CERTIFICATE_TEMPLATE: &str = r#"{{ with pkiCert "pki/issue/web" }}{{ .Cert }}{{ .Key }}{{ end }}"#;
 
-/// A secret that is read every second, and renders the number of earlier reads. It measures the passing time.
+/// A template that measures elapsed time. It reads a secret every second, and renders the number of earlier reads.
 const TICKS_TEMPLATE: &str = r#"{{ (secret "ticks").Data.count }}"#;
 
 fn ticks_response(count: usize) -> Value {
@@ -37,7 +37,7 @@ fn current_certificate_data() -> Value {
     certificate_data(year, year + 5)
 }
 
-fn certificate_file(data: &Value) -> String {
+fn certificate_and_key_pem(data: &Value) -> String {
     ["certificate", "private_key"].map(|field| data[field].as_str().expect("PEM")).concat()
 }
 
@@ -50,7 +50,7 @@ fn an_approle_secret_id_is_replaced_before_its_ttl_ends() {
     let directory = tempfile::tempdir().unwrap();
     let text = r#"{{ (secret "auth/approle/role/app/secret-id" "").Data.secret_id }}"#;
     let _running = RunningCommand::start(vault.lictor_template_command(directory.path(), text, &[]));
-    wait_for(&directory.path().join("out"), "second");
+    wait_for_file_content(&directory.path().join("out"), "second");
 }
 
 #[test]
@@ -85,13 +85,13 @@ fn a_certificate_is_replaced_when_it_expires_by_vaults_clock() {
 }
 
 #[test]
-fn vaults_clock_decides_whether_the_certificate_in_the_destination_is_reused() {
+fn an_existing_certificate_is_reused_only_if_it_is_valid_by_vaults_clock() {
     for (date, old, is_reused) in [
         ("Mon, 01 Jan 2001 12:00:00 GMT", certificate_data(2001, 2002), true),
         ("Fri, 01 Jan 2100 12:00:00 GMT", current_certificate_data(), false),
     ] {
         let vault = MockVault::start(move |_, _| (200, json!({"date": date, "data": certificate_data(2001, 2200)})));
-        let (directory, old) = (tempfile::tempdir().unwrap(), certificate_file(&old));
+        let (directory, old) = (tempfile::tempdir().unwrap(), certificate_and_key_pem(&old));
         let file = write_config_file(directory.path(), "out", &old);
         let done = vault.lictor_template_command(directory.path(), CERTIFICATE_TEMPLATE, &["-once"]).output().unwrap();
         assert_eq!(exit_code_and_stderr(&done), (Some(0), String::new()));
@@ -100,18 +100,18 @@ fn vaults_clock_decides_whether_the_certificate_in_the_destination_is_reused() {
 }
 
 #[test]
-fn a_certificate_that_was_reused_without_vaults_time_is_examined_again() {
+fn a_reused_certificate_is_checked_again_if_the_first_request_for_vaults_time_fails() {
     let new = certificate_data(2100, 2200);
-    let expected = certificate_file(&new);
+    let expected = certificate_and_key_pem(&new);
     let vault = MockVault::start(move |path, count| match (path, count) {
-        // The status is invalid, so this request fails.
+        // 0 is an invalid HTTP status code, so this request fails.
         ("sys/health", 0) => (0, Value::Null),
         _ => (200, json!({"date": "Fri, 01 Jan 2100 12:00:00 GMT", "data": new})),
     });
     let directory = tempfile::tempdir().unwrap();
-    write_config_file(directory.path(), "out", &certificate_file(&current_certificate_data()));
+    write_config_file(directory.path(), "out", &certificate_and_key_pem(&current_certificate_data()));
     let words = ["-vault-default-lease-duration=1s", "-vault-renew-token=false"];
     let _running = RunningCommand::start(vault.lictor_template_command(directory.path(), CERTIFICATE_TEMPLATE, &words));
-    wait_for(&directory.path().join("out"), &expected);
+    wait_for_file_content(&directory.path().join("out"), &expected);
     assert_eq!(vault.request_count("GET sys/health"), 2);
 }

@@ -32,7 +32,7 @@ fn assert_independent(crates: &[&str], banned: &[&str]) {
 }
 
 #[test]
-fn compat_render_gossip_and_core_depend_on_no_runtime_or_storage_crate() {
+fn the_compat_render_gossip_and_core_crates_have_no_runtime_or_storage_dependency() {
     assert_independent(&["compat", "render", "gossip", "core"], &["tokio", "hyper", "redb", "openraft", "wasmtime"]);
 }
 

@@ -58,7 +58,8 @@ fn no_file_has_a_vague_name() {
 fn cargo_can_read_every_manifest() {
     let mut manifests = Vec::new();
     collect_files(&repository_root(), "Cargo.toml", &mut manifests);
-    // Cargo parses all manifests when it installs from a repository.
+    // No `Cargo.toml` may contain template placeholders, because Cargo parses all manifests when it installs from a
+    // repository.
     let is_template = |path: &PathBuf| fs::read_to_string(path).expect("a manifest is text").contains("{{");
     let templates: Vec<_> = manifests.into_iter().filter(is_template).collect();
     assert!(templates.is_empty(), "name these otherwise, see `plugin new`: {templates:#?}");

@@ -5,9 +5,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use super::*;
 
 /// The flags of a rollout whose first stage is one site.
-const FIRST_STAGE: [&str; 3] = ["-stages=name=shop-0", "-wait=1s", "-timeout=20s"];
+const ONE_SITE_FIRST_FLAGS: [&str; 3] = ["-stages=name=shop-0", "-wait=1s", "-timeout=20s"];
 
-/// Every fifth site has three servers, and every third a till.
+/// Starts `count` sites. Every fifth site has three servers, and every third site has a client agent.
 fn start_sites(hub: &Hub, count: usize) -> Vec<Vec<Node>> {
     let start = |number: usize| {
         let (servers, tills) = (if number % 5 == 1 { 3 } else { 1 }, usize::from(number % 3 == 1));
@@ -29,13 +29,14 @@ fn foreign_executable() -> Vec<u8> {
 }
 
 #[test]
-fn bad_releases_are_undone_at_the_first_stage() {
+fn a_bad_release_is_undone_in_the_first_stage_of_its_rollout() {
     let (hub, count) = (Hub::start(), site_count());
     let mut sites = start_sites(&hub, count);
     let foreign = hub.root.path().join("foreign");
     fs::write(&foreign, foreign_executable()).unwrap();
     let release = || hub.publisher.release();
-    // The hub's timeout starts before the node's, so only the node learns the cause.
+    // If a release hangs or cuts the uplink, the hub reports only that the site stopped responding, because the hub's
+    // timeout starts before the node's timeout. Only the node learns the actual cause.
     let silent = "shop-0: stopped responding after it was sent the revision";
     let cases = [
         ("exits-at-once", release().script("#!/bin/sh\nexit 3\n"), "exited with status 3"),
@@ -43,16 +44,16 @@ fn bad_releases_are_undone_at_the_first_stage() {
         ("mislabeled", release().binary(&foreign), "release mislabeled could not be executed"),
         ("other-cpu", release().script(&working_script()).platform("riscv64-edge"), "has no binary for"),
         ("hangs", release().script(&script_that_runs("exec sleep 1000")), silent),
-        ("cuts-uplink", release().fragment(CUTS_THE_UPLINK), silent),
+        ("cuts-uplink", release().fragment(DISABLE_WAN_PORT_CONFIG), silent),
     ];
     for (name, release, reason) in cases {
         hub.publish(name, release);
-        let (code, output) = hub.apply(name, &FIRST_STAGE);
+        let (code, output) = hub.apply(name, &ONE_SITE_FIRST_FLAGS);
         assert!(code == Some(2) && output.contains("was undone") && output.contains(reason), "{name}: {output}");
         hub.wait_until_healthy(count);
         sites[0][0].wait_for_release("");
         if name == "hangs" {
-            poll_until(DEADLINE, "the crash report", || {
+            poll_until(WAIT_TIMEOUT, "the crash report", || {
                 let (_, logs) = hub.agent.run_cli(&["site", "logs", "shop-0"]);
                 let is_title =
                     |line: &str| line.starts_with("CRASH") && line.ends_with("hung for 20s while it ran release hangs");
@@ -67,11 +68,11 @@ fn bad_releases_are_undone_at_the_first_stage() {
         assert_eq!(node.count_lines("release: "), 0);
     }
     let only_records = || fs::read_dir(sites[0][0].releases()).unwrap().flatten().all(|it| it.file_name().len() < 64);
-    poll_until(DEADLINE, "the removal of the failed releases", || only_records().then_some(()));
+    poll_until(WAIT_TIMEOUT, "the removal of the failed releases", || only_records().then_some(()));
 }
 
 #[test]
-fn one_command_updates_every_node_and_restarts_one_server_of_a_site_at_a_time() {
+fn one_command_updates_every_node_and_restarts_a_sites_servers_one_at_a_time() {
     let (hub, count) = (Hub::start(), site_count());
     let mut sites = start_sites(&hub, count);
     assert!(sites[1][3].agent.run_cli(&["kv", "put", "kept", "yes"]).0);
@@ -87,7 +88,7 @@ fn one_command_updates_every_node_and_restarts_one_server_of_a_site_at_a_time() 
     let (most_down, (code, output)) = std::thread::scope(|scope| {
         let watcher = scope.spawn(|| {
             let mut most_down = 0;
-            poll_until(8 * DEADLINE, "the end of the rollout", || {
+            poll_until(8 * WAIT_TIMEOUT, "the end of the rollout", || {
                 most_down =
                     most_down.max(servers.iter().filter(|address| Connection::open(**address).is_err()).count());
                 is_done.load(Ordering::Relaxed).then_some(most_down)

@@ -1,6 +1,7 @@
 //! Updates from the hub, with real processes.
 //!
-//! Most releases here have a shell script as their binary, which starts the binary under test or fails in some way.
+//! In most of these releases, the binary is a shell script that either starts the binary under test or fails in some
+//! way.
 
 mod fleet;
 mod node;
@@ -19,12 +20,13 @@ use real::releases::{Publisher, ReleaseBuilder};
 use serde_json::Value;
 
 /// Long enough for dozens of unoptimized agents that share two cores.
-const DEADLINE: Duration = Duration::from_secs(240);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(240);
 
-/// A fragment with which a server starts, but has no WAN port.
-const CUTS_THE_UPLINK: &str = "ports { serf_wan = -1 }";
+/// A configuration fragment that lets a server start, but disables its WAN port.
+const DISABLE_WAN_PORT_CONFIG: &str = "ports { serf_wan = -1 }";
 
-/// Returns a script that passes the validation of the configuration, and runs `command` in place of the agent.
+/// Returns a script that runs `command` in place of the agent. For `-validate`, the script runs the real binary, so
+/// configuration validation succeeds.
 fn script_that_runs(command: &str) -> String {
     let binary = Binary::Lictor.path();
     format!("#!/bin/sh\ncase \"$*\" in *-validate) exec {binary:?} \"$@\" ;; esac\n{command}\n")
@@ -60,7 +62,8 @@ impl Hub {
         Hub { root, agent, invitation, publisher: Publisher::generate() }
     }
 
-    /// Starts the servers and then the tills of a site. All pin the publisher's key, unless `pins_key` is false.
+    /// Starts a site's servers and then its client agents (`tills`). Every node pins the publisher's key, unless
+    /// `pins_key` is false.
     fn start_site(&self, site: &str, servers: usize, tills: usize, pins_key: bool) -> Vec<Node> {
         let directory = self.root.path().join(site);
         fs::create_dir(&directory).expect("a writable directory");
@@ -83,7 +86,7 @@ impl Hub {
         };
         let nodes: Vec<Node> = addresses.iter().enumerate().map(start).collect();
         let join = || nodes[0].agent.run_cli(&["join", "-wan", &self.invitation]).0.then_some(());
-        poll_until(DEADLINE, "the admission of the site", join);
+        poll_until(WAIT_TIMEOUT, "the admission of the site", join);
         nodes
     }
 
@@ -111,7 +114,7 @@ impl Hub {
 
     /// Waits until this many sites run the stable revision without a problem.
     fn wait_until_healthy(&self, count: usize) {
-        poll_until(DEADLINE, &format!("{count} healthy sites"), || {
+        poll_until(WAIT_TIMEOUT, &format!("{count} healthy sites"), || {
             let is_healthy = |site: &&Value| {
                 let report = &site["Report"];
                 site["Status"] == "online"
@@ -123,9 +126,9 @@ impl Hub {
         });
     }
 
-    /// Waits until the hub shows a problem of a site that contains `text`.
+    /// Waits until the hub reports a problem for `site` whose description contains `text`.
     fn wait_for_problem(&self, site: &str, text: &str) {
-        poll_until(DEADLINE, &format!("the problem {text:?}"), || {
+        poll_until(WAIT_TIMEOUT, &format!("the problem {text:?}"), || {
             get(self.agent.address, &format!("/v1/site/{site}")).to_string().contains(text).then_some(())
         });
     }
@@ -142,7 +145,7 @@ impl Node {
     fn restart(self) -> Node {
         let (address, Node { name, directory, arguments, agent }) = (self.agent.address, self);
         agent.kill();
-        poll_until(DEADLINE, "the end of the agent", || Connection::open(address).is_err().then_some(()));
+        poll_until(WAIT_TIMEOUT, "the end of the agent", || Connection::open(address).is_err().then_some(()));
         Node::start(name, directory, address, arguments)
     }
 
@@ -156,9 +159,9 @@ impl Node {
         serde_json::from_slice(&response.body).ok()
     }
 
-    /// Waits until the agent runs this release. An empty name is the installed version.
+    /// Waits until the agent runs the release `name`. An empty name stands for the installed version.
     fn wait_for_release(&self, name: &str) {
-        poll_until(DEADLINE, &format!("release {name:?} on {}", self.name), || {
+        poll_until(WAIT_TIMEOUT, &format!("release {name:?} on {}", self.name), || {
             (self.try_get("/v1/agent/self")?["Member"]["Tags"]["release"].as_str().unwrap_or_default() == name)
                 .then_some(())
         });
@@ -166,7 +169,7 @@ impl Node {
 
     fn wait_for_confirmation(&self, name: &str) {
         self.wait_for_release(name);
-        poll_until(DEADLINE, &format!("the confirmation on {}", self.name), || {
+        poll_until(WAIT_TIMEOUT, &format!("the confirmation on {}", self.name), || {
             read_json(&self.releases().join("record.json"))["Trial"].is_null().then_some(())
         });
     }

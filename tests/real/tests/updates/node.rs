@@ -1,19 +1,20 @@
-//! What one node accepts, and how its supervisor behaves.
+//! Tests the rules by which a node accepts releases, and tests the node's supervisor.
 
 use rustix::process::Signal;
 
 use super::*;
 
-const QUICK: [&str; 3] = ["-stages=1", "-wait=1s", "-timeout=20s"];
+const QUICK_ROLLOUT_FLAGS: [&str; 3] = ["-stages=1", "-wait=1s", "-timeout=20s"];
 
-fn start_shop() -> (Hub, Node) {
+fn start_hub_and_site() -> (Hub, Node) {
     let hub = Hub::start();
     let node = hub.start_site("shop", 1, 0, true).remove(0);
     hub.wait_until_healthy(1);
     (hub, node)
 }
 
-/// Assigns any text as a release, as a compromised hub could. The `release` field would refuse it.
+/// Assigns arbitrary text as a release, as a compromised hub could. Writes the KV key directly, because an assignment's
+/// `release` field would reject the text.
 fn assign_unchecked(hub: &Hub, text: &str) {
     let keys = format!(r#"assignment "all" {{ keys "lictor-release/" {{ values = {{ config = {text:?} }} }} }}"#);
     let (code, output) = hub.apply_text(&keys, &["-detach"]);
@@ -21,8 +22,8 @@ fn assign_unchecked(hub: &Hub, text: &str) {
 }
 
 #[test]
-fn a_node_rejects_unsigned_altered_foreign_and_replayed_releases_and_follows_a_key_rotation() {
-    let (hub, mut node) = start_shop();
+fn a_node_rejects_unsigned_altered_untrusted_or_replayed_releases_and_accepts_a_key_rotation() {
+    let (hub, mut node) = start_hub_and_site();
     let (successor, fragment) = (Publisher::generate(), |name: &str| format!("node_meta {{ release = {name:?} }}"));
     let text_of = |directory: PathBuf| fs::read_to_string(directory.join("release.json")).unwrap();
     let old = text_of(hub.publish("old", hub.publisher.release().fragment(&fragment("old"))));
@@ -45,19 +46,19 @@ fn a_node_rejects_unsigned_altered_foreign_and_replayed_releases_and_follows_a_k
     let trust = |publisher: &Publisher| format!("-trust={}", publisher.public_key());
     let both = hub.publisher.release().fragment(&fragment("both")).argument(&trust(&hub.publisher));
     hub.publish("both", both.argument(&trust(&successor)));
-    assert_eq!(hub.apply("both", &QUICK).0, Some(0));
+    assert_eq!(hub.apply("both", &QUICK_ROLLOUT_FLAGS).0, Some(0));
     node.wait_for_confirmation("both");
     hub.apply("old", &["-detach"]);
     hub.wait_for_problem("shop", "release old is not newer than the confirmed one");
 
     hub.publish("rotated", successor.release().fragment(&fragment("rotated")).argument(&trust(&successor)));
-    assert_eq!(hub.apply("rotated", &QUICK).0, Some(0));
+    assert_eq!(hub.apply("rotated", &QUICK_ROLLOUT_FLAGS).0, Some(0));
     node.wait_for_confirmation("rotated");
     hub.publish("stolen", hub.publisher.release().fragment(&fragment("stolen")));
     hub.apply("stolen", &["-detach"]);
     hub.wait_for_problem("shop", "release stolen is not signed with a trusted key");
 
-    // A withdrawal is no downgrade.
+    // Withdrawing a confirmed release does not downgrade the node.
     hub.apply_text("assignment \"all\" { keys \"a/\" { values = { b = \"c\" } } }", &["-detach"]);
     hub.wait_for_problem("shop", "release rotated is confirmed and cannot be withdrawn");
     node.wait_for_release("rotated");
@@ -70,14 +71,14 @@ fn a_node_without_a_release_key_installs_nothing() {
     let node = hub.start_site("shop", 1, 0, false).remove(0);
     hub.wait_until_healthy(1);
     hub.publish("next", hub.publisher.release().script(&working_script()));
-    let (code, output) = hub.apply("next", &QUICK);
+    let (code, output) = hub.apply("next", &QUICK_ROLLOUT_FLAGS);
     assert!(code == Some(2) && output.contains("set fleet.release_keys"), "{output}");
     assert!(!node.releases().join("record.json").exists());
 }
 
 #[test]
-fn a_fragment_permits_a_command_and_an_undo_before_the_last_gate_takes_it_back() {
-    let (hub, node) = start_shop();
+fn a_config_only_release_can_be_undone_mid_rollout_and_reapplied_to_allow_a_check_command() {
+    let (hub, node) = start_hub_and_site();
     hub.publish("permit", hub.publisher.release().fragment(r#"fleet { commands { probe = "true" } }"#));
     hub.apply("permit", &["-stages=1", "-wait=1h", "-timeout=20s", "-detach"]);
     node.wait_for_release("permit");
@@ -86,18 +87,18 @@ fn a_fragment_permits_a_command_and_an_undo_before_the_last_gate_takes_it_back()
     node.wait_for_release("");
     hub.wait_until_healthy(1);
 
-    assert_eq!(hub.apply("permit", &QUICK).0, Some(0));
+    assert_eq!(hub.apply("permit", &QUICK_ROLLOUT_FLAGS).0, Some(0));
     let check = r#"assignment "all" { release = "permit" check { name = "probe" args = ["probe"] interval = "1s" } }"#;
-    let (code, output) = hub.apply_text(check, &QUICK);
+    let (code, output) = hub.apply_text(check, &QUICK_ROLLOUT_FLAGS);
     assert_eq!(code, Some(0), "{output}");
     assert_eq!(node.try_get("/v1/agent/checks").unwrap()["probe"]["Status"], "passing");
 }
 
 #[test]
 fn the_supervisor_forwards_signals_and_falls_back_to_the_installed_binary() {
-    let (hub, node) = start_shop();
+    let (hub, node) = start_hub_and_site();
     hub.publish("next", hub.publisher.release().script(&working_script()));
-    assert_eq!(hub.apply("next", &QUICK).0, Some(0));
+    assert_eq!(hub.apply("next", &QUICK_ROLLOUT_FLAGS).0, Some(0));
     node.wait_for_confirmation("next");
 
     let mut node = node.restart();
@@ -117,8 +118,8 @@ fn the_supervisor_forwards_signals_and_falls_back_to_the_installed_binary() {
 }
 
 #[test]
-fn a_node_whose_download_outlasts_its_window_restarts_in_the_next_window() {
-    let (hub, mut node) = start_shop();
+fn a_node_restarts_in_the_next_maintenance_window_if_the_download_takes_too_long() {
+    let (hub, mut node) = start_hub_and_site();
     let (waiting, gate) = (hub.root.path().join("waiting"), hub.root.path().join("gate"));
     let script = format!(
         "#!/bin/sh\ntouch {waiting:?}\nuntil [ -e {gate:?} ]; do sleep 0.1; done\nexec {:?} \"$@\"\n",
@@ -132,13 +133,13 @@ fn a_node_whose_download_outlasts_its_window_restarts_in_the_next_window() {
     };
     let (_, output) = hub.apply("slow", &["-stages=1", "-wait=1s", "-timeout=40s", "-detach"]);
     assert!(output.contains("-timeout=40s may be too short for a site with 3 servers"), "{output}");
-    poll_until(DEADLINE, "the validation", || waiting.exists().then_some(()));
+    poll_until(WAIT_TIMEOUT, "the validation", || waiting.exists().then_some(()));
     let hour = (std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() / 3600 + 12) % 24;
     write_window(&format!("-start={hour:02}:00"), &format!("-end={hour:02}:30"));
     fs::write(&gate, "").unwrap();
 
     node.agent.wait_for_line("release: waiting for the maintenance window");
-    poll_until(DEADLINE, "the wait at the hub", || {
+    poll_until(WAIT_TIMEOUT, "the wait at the hub", || {
         hub.agent.run_cli(&["rollout", "status"]).1.contains("1 site waits for its maintenance window").then_some(())
     });
     assert_eq!(node.count_lines("restarting the agent"), 0);
@@ -146,7 +147,7 @@ fn a_node_whose_download_outlasts_its_window_restarts_in_the_next_window() {
 
     write_window("-start=00:00", "-end=24:00");
     node.wait_for_release("slow");
-    poll_until(DEADLINE, "the end of the rollout", || {
+    poll_until(WAIT_TIMEOUT, "the end of the rollout", || {
         hub.agent.run_cli(&["rollout", "status"]).1.contains("is the stable revision").then_some(())
     });
     let (_, output) = hub.agent.run_cli(&["rollout", "undo"]);
@@ -154,8 +155,8 @@ fn a_node_whose_download_outlasts_its_window_restarts_in_the_next_window() {
 }
 
 #[test]
-fn an_emergency_does_not_restart_a_node_for_a_release_that_was_waiting_for_the_window() {
-    let (hub, mut node) = start_shop();
+fn a_pending_release_still_waits_for_the_maintenance_window_after_an_emergency_rollout() {
+    let (hub, mut node) = start_hub_and_site();
     let hour = (std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() / 3600 + 12) % 24;
     let (start, end) = (format!("-start={hour:02}:00"), format!("-end={hour:02}:30"));
     assert!(hub.agent.run_cli(&["site", "window", "write", &start, &end, "-time-zone=UTC", "nights"]).0);
@@ -167,7 +168,7 @@ fn an_emergency_does_not_restart_a_node_for_a_release_that_was_waiting_for_the_w
     assert_eq!(code, Some(0), "{output}");
 
     node.agent.wait_for_line("release: waiting for the maintenance window");
-    poll_until(DEADLINE, "the wait at the hub", || {
+    poll_until(WAIT_TIMEOUT, "the wait at the hub", || {
         let sites = get(hub.agent.address, "/v1/sites");
         (sites[0]["Report"]["AppliedRevision"] == 2 && sites[0]["Window"]["Waiting"] == true).then_some(())
     });
@@ -176,10 +177,10 @@ fn an_emergency_does_not_restart_a_node_for_a_release_that_was_waiting_for_the_w
 }
 
 #[test]
-fn a_newer_installed_version_wins() {
-    let (hub, mut node) = start_shop();
+fn a_node_ignores_a_release_that_is_older_than_its_installed_version() {
+    let (hub, mut node) = start_hub_and_site();
     hub.publish("ancient", hub.publisher.release().script("#!/bin/sh\nexit 1\n").version("0.1.0"));
-    let (code, output) = hub.apply("ancient", &QUICK);
+    let (code, output) = hub.apply("ancient", &QUICK_ROLLOUT_FLAGS);
     assert_eq!(code, Some(0), "{output}");
     assert_eq!(node.count_lines("release: "), 0);
 }

@@ -1,6 +1,7 @@
 //! Notifiers on three servers, with uplink outages, crashes, partitions, clock steps, a restore and a rolling change.
 //!
-//! The receiver is in memory and replaces the plugin. It sometimes accepts a message without acknowledging it.
+//! An in-memory receiver takes the place of the notifier plugin. The receiver sometimes accepts a message without
+//! acknowledging it.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -179,7 +180,8 @@ impl Scenarios<'_> {
             }
         }
         self.wait_for_events("link", &[Event::Failure])?;
-        // A steadily failing check, its repeats and a clock step must cause no write to the alert collection.
+        // While a check keeps failing, neither its repeated alerts nor a clock step may cause a write to the alert
+        // collection.
         self.receiver.inbox().repeated.clear();
         let index = |this: &Self| this.read_leader_state(|state| state.documents_change_index(Collection::Alert));
         let before = index(self);
@@ -225,7 +227,7 @@ impl Scenarios<'_> {
         })
     }
 
-    /// Crashes or isolates the leader until another server is the leader.
+    /// Crashes or isolates the leader, waits until another server becomes the leader, and then heals the fault.
     fn crash_or_isolate_leader(&mut self) {
         let Some(leader) = self.leader() else { return };
         let ip = self.world.hosts[leader].ip;

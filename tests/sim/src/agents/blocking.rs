@@ -1,8 +1,8 @@
 //! Makes `spawn_blocking` deterministic.
 //!
-//! Blocking work runs on a real thread, so its result would arrive at an arbitrary point between the runtime's tasks.
-//! Here that thread starts only when the runtime is idle, and the runtime waits until the thread has exited. Blocking
-//! work that waits for a task would deadlock.
+//! Blocking work runs on a real thread, so its result would normally arrive at an arbitrary point between the runtime's
+//! tasks. This module lets that thread start only when the runtime is idle, and makes the runtime wait until the thread
+//! has exited. Blocking work must therefore not wait for a task, or it deadlocks.
 
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -25,8 +25,8 @@ struct GateState {
     changed: Condvar,
 }
 
-/// A gate that makes a runtime and its blocking thread take turns. The gate must be dropped before the runtime, which
-/// joins the thread.
+/// A gate that makes a runtime and its blocking thread take turns. Drop the gate before the runtime, because dropping
+/// the runtime joins that thread.
 pub(super) struct BlockingGate(Arc<GateState>);
 
 impl BlockingGate {
@@ -36,7 +36,7 @@ impl BlockingGate {
         builder
             .max_blocking_threads(1)
             .thread_keep_alive(Duration::ZERO)
-            // `thread_name_fn` is the only hook that runs on the spawning thread.
+            // Detect a new blocking thread in `thread_name_fn`, because no other hook runs on the spawning thread.
             .thread_name_fn(move || {
                 spawn.transition_worker_state(WorkerState::Absent, WorkerState::Waiting);
                 "blocking".to_owned()

@@ -13,12 +13,14 @@ const CLOCK_OFFSET_MAX_MS: u64 = 120_000;
 impl World {
     /// Injects faults for the duration in the plan.
     pub(super) fn inject_faults(&mut self) {
-        // A disk that lies shows only if a quorum loses power during writes, which random faults rarely cause.
+        // If the `lying_disks` bug is injected, cut the power to all hosts. The bug is visible only if a quorum loses
+        // power during writes, and random faults rarely cause that.
         if self.plan.bugs.lying_disks {
             self.run_for(Duration::from_millis(500));
             (0..self.hosts.len()).for_each(|place| self.crash(place, true));
         }
-        // Likewise, stale reads need a leader that stays cut off until its successor has taken writes.
+        // If the `stale_leader_reads` bug is injected, isolate the leader. The bug is visible only if the old leader
+        // stays cut off until the new leader has accepted writes.
         let leader = (0..self.hosts.len()).find(|place| self.scene.believes_is_leader(*place));
         if let Some(leader) = leader.filter(|_| self.plan.bugs.stale_leader_reads) {
             let (ip, ips) = (self.hosts[leader].ip, self.ips());
@@ -29,7 +31,7 @@ impl World {
         while self.ground.clock.elapsed_us() < ends {
             let pause = Duration::from_millis(150 + self.random.below(1_200));
             self.run_for(pause);
-            // Partitions last a second or two.
+            // Heal often enough that a partition lasts about 1 to 2 seconds.
             if self.random.chance_per_mille(450) {
                 self.ground.net.heal();
             }

@@ -1,8 +1,8 @@
 //! The HTTP clients of a simulated cluster. They treat all agents as interchangeable.
 //!
-//! There are KV and lock clients, whose histories must be linearizable; ledger writers, whose acknowledged writes must
-//! survive; a registrar for one service; and watchers. Each client reports its requests and responses to the invariant
-//! checkers.
+//! KV and lock clients must have linearizable histories. Ledger writers record their acknowledged writes, which must
+//! survive. A registrar registers one service. Watchers send blocking queries for a key that another client keeps
+//! changing. Each client reports its requests and responses to the invariant checkers.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use bytes::Bytes;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use super::observe::WAKE_DEADLINE_MS;
+use super::observe::WAKE_DELAY_MS_MAX;
 use super::scene::ClientContext;
 use crate::client::{Client, Response};
 use crate::clients::kv::decode_entry_value;
@@ -26,7 +26,7 @@ const SESSIONS: u8 = 3;
 /// The key that watchers watch.
 pub const WATCHED_KEY: &str = "watched";
 
-/// The name of the durability record for the service's health.
+/// The name under which the durability checker records the health status of the service `web`.
 pub const SERVICE_STATUS_RECORD: &str = "status of web";
 
 /// The request timeout of a client.
@@ -240,7 +240,7 @@ pub async fn write_final_watched_values(scene: ClientContext) {
         while put(&mut client, &format!("/v1/kv/{key}"), &scene.next_value().to_string()).await.is_none() {}
         scene.pause(pause_ms, pause_ms).await;
     }
-    tokio::time::sleep(Duration::from_millis(WAKE_DEADLINE_MS * 11 / 10)).await;
+    tokio::time::sleep(Duration::from_millis(WAKE_DELAY_MS_MAX * 11 / 10)).await;
 }
 
 /// Watches the watched key with blocking queries, switching agents periodically.
@@ -251,7 +251,7 @@ pub async fn run_watcher(scene: ClientContext, number: u64) {
         let mut client = scene.client(&format!("watcher{number}"), door);
         let mut seen = 0;
         for _ in 0..1 + scene.random_below(20) {
-            // A stale query tests this agent's own state, whether or not that state is the newest.
+            // Use `?stale`, so that the query tests this agent's own state, even if other agents have newer state.
             let past = if scene.plan.bugs.late_subscriptions { seen + 2 } else { seen };
             let path = format!("/v1/kv/{WATCHED_KEY}?stale&wait=60s&index={past}");
             let asleep = scene.register_query(door, seen);

@@ -17,7 +17,7 @@ use super::life::AgentProcess;
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The timeout for the catalog to show that an agent is gone.
-const DETECTION_TIMEOUT: Duration = Duration::from_secs(30);
+const FAILURE_DETECTION_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl World {
     /// Checks that all servers are voters, have converged, and have all acknowledged writes.
@@ -100,10 +100,10 @@ impl World {
         let power_failed = self.random.chance_per_mille(500);
         self.crash(place, power_failed);
         let name = self.hosts[place].name.clone();
-        let is_noticed = self.run_until(DETECTION_TIMEOUT, |world| {
+        let is_noticed = self.run_until(FAILURE_DETECTION_TIMEOUT, |world| {
             world.hosts.iter().filter_map(|host| host.life.as_ref()?.store()).all(|store| {
                 let healths = check_statuses_by_node(&store.snapshot(), SERF_HEALTH);
-                // A node that was cleaned up is no longer listed.
+                // Also accept a missing check, because the crashed node may already have been removed from the catalog.
                 healths.get(&name).is_none_or(|status| *status == Status::Critical)
             })
         });

@@ -51,7 +51,7 @@ pub struct Host {
     peers: Vec<String>,
     stopped: Option<ProcessPause>,
     stopped_until: u64,
-    /// Microseconds of local time that the process has yet to run.
+    /// The local time, in microseconds, by which the process still has to advance.
     owed_us: u64,
 }
 
@@ -120,7 +120,8 @@ impl Host {
             (true, Some(GatewaySettings { key_directory: None }));
     }
 
-    /// Replaces the `notify` blocks, and reloads the running agent. `sender` applies from the next start.
+    /// Replaces the `notify` blocks, and reloads the running agent. `sender` takes effect only when the agent next
+    /// starts.
     pub fn set_notifiers(&mut self, declared: NotifierDeclarations, sender: Arc<dyn NotificationSender>) {
         if let Some(server) = self.life.as_ref().and_then(|life| life.with_agent(|agent| agent.server().cloned())?) {
             server.notifiers.reload_declarations(declared.clone());
@@ -211,8 +212,9 @@ fn settings(name: &str, number: usize, expect: Option<usize>, seed: u64) -> Sett
     settings
 }
 
-/// The ID of the one check for which [`AlwaysPassing`] has metrics, and their number.
-pub(crate) const MEASURING_CHECK: &str = "freezer";
+/// `CHECK_ID_WITH_METRICS` is the ID of the only check for which [`AlwaysPassing`] reports metrics.
+/// `METRICS_PER_CHECK` is the number of those metrics.
+pub(crate) const CHECK_ID_WITH_METRICS: &str = "freezer";
 pub(crate) const METRICS_PER_CHECK: usize = 10;
 
 /// A prober whose checks always pass, because their targets are not simulated.
@@ -223,13 +225,13 @@ impl Prober for AlwaysPassing {
         Box::pin(async { Outcome { status: Status::Passing, output: String::new() } })
     }
 
-    /// The values have all their digits, which is the most expensive case for the uplink.
+    /// Returns values that use the full precision of an `f64`, which is the most expensive case for the uplink.
     fn latest_metrics(&self, is_registered: &dyn Fn(&str) -> bool) -> Vec<PluginMetric> {
         let metric = |number: usize| PluginMetric {
             name: format!("plugin.check.shelf_{number}_celsius"),
-            labels: vec![("plugin".into(), "modbus".into()), ("check".into(), MEASURING_CHECK.into())],
+            labels: vec![("plugin".into(), "modbus".into()), ("check".into(), CHECK_ID_WITH_METRICS.into())],
             value: -(number as f64 + 0.5).sqrt(),
         };
-        (0..METRICS_PER_CHECK).filter(|_| is_registered(MEASURING_CHECK)).map(metric).collect()
+        (0..METRICS_PER_CHECK).filter(|_| is_registered(CHECK_ID_WITH_METRICS)).map(metric).collect()
     }
 }

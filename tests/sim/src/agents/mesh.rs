@@ -1,4 +1,5 @@
-//! Sidecar proxies and an API gateway on client agents, through an upgrade, a canary deployment and server outages.
+//! Simulates sidecar proxies and an API gateway on client agents during an upgrade, a canary deployment and server
+//! outages.
 //!
 //! One client agent runs the gateway `edge` and the callers `shop`, `batch` and `stranger`. The other client agent runs
 //! two versions of the service `api`, whose intentions deny `stranger` and the path `/admin`.
@@ -39,7 +40,7 @@ const SERVICE_HOST: usize = SERVERS + 1;
 const EDGE_PORT: u16 = 8080;
 const SHOP_PORT: u16 = 9191;
 const BATCH_PORT: u16 = 9192;
-const STRANGER_PORT: u16 = 9193;
+const UNAUTHORIZED_CALLER_PORT: u16 = 9193;
 
 /// The versions of `api`, with their ports.
 const VERSIONS: [(&str, u16); 2] = [("v1", 9001), ("v2", 9002)];
@@ -52,13 +53,13 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 /// The time limit for each request.
 const REQUEST_TIME_LIMIT: Duration = Duration::from_secs(10);
 
-/// The time in which a proxy must reject a request that it cannot deliver.
+/// The time limit for a proxy to reject a request that it cannot deliver.
 const REJECTION_TIME_LIMIT: Duration = Duration::from_secs(30);
 
 /// The path of the requests that the intentions deny. The service must never receive such a request.
 const DENIED_PATH: &str = "/denied";
 
-/// A planted bug in the last step, in which an agent restarts without servers.
+/// A bug that is injected into the scenario's last step, where an agent restarts while all servers are down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
     /// The caller's proxy does not respond.
@@ -86,7 +87,7 @@ pub fn run(seed: u64, bug: Option<Bug>) -> Report {
 
 impl World {
     fn run_mesh_scenario(&mut self, old: usize, bug: Option<Bug>) -> Result<(), String> {
-        self.upgrade_for_gateways(old)?;
+        self.check_gateway_requires_upgrade(old)?;
         self.deploy()?;
         for port in [SHOP_PORT, EDGE_PORT] {
             self.wait_for_response_body(port, "/", "v1")?;
@@ -112,7 +113,7 @@ impl World {
 
     /// Verifies that a gateway config entry is rejected while the server `old` is too old to support it. Then upgrades
     /// that server.
-    fn upgrade_for_gateways(&mut self, old: usize) -> Result<(), String> {
+    fn check_gateway_requires_upgrade(&mut self, old: usize) -> Result<(), String> {
         let defaults = json!({"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}});
         self.put(CALLER_HOST, "/v1/config", &defaults)?;
         let listener = json!({"Name": "http", "Port": EDGE_PORT, "Protocol": "http"});
@@ -142,7 +143,7 @@ impl World {
         }
         self.start_services()?;
         let front = self.hosts[CALLER_HOST].ip;
-        for (name, port) in [("shop", SHOP_PORT), ("batch", BATCH_PORT), ("stranger", STRANGER_PORT)] {
+        for (name, port) in [("shop", SHOP_PORT), ("batch", BATCH_PORT), ("stranger", UNAUTHORIZED_CALLER_PORT)] {
             let upstream = json!({"DestinationName": "api", "LocalBindAddress": front, "LocalBindPort": port});
             let connect = sidecar_definition(&json!({"Upstreams": [upstream]}));
             self.put(CALLER_HOST, SERVICE_REGISTER_PATH, &json!({"Name": name, "Port": 1, "Connect": connect}))?;
@@ -176,7 +177,7 @@ impl World {
         let outage = Duration::from_millis(self.random.below(20_000));
         self.run_for(outage);
         for (port, path, status) in
-            [(BATCH_PORT, "/", 200), (STRANGER_PORT, DENIED_PATH, 403), (EDGE_PORT, "/a/../admin", 403)]
+            [(BATCH_PORT, "/", 200), (UNAUTHORIZED_CALLER_PORT, DENIED_PATH, 403), (EDGE_PORT, "/a/../admin", 403)]
         {
             let address = SocketAddr::new(self.hosts[CALLER_HOST].ip, port);
             let response = self.request(address, "GET", path, &Value::Null);
@@ -188,15 +189,15 @@ impl World {
         Ok(())
     }
 
-    /// Restarts an agent while all servers are down. Without a data directory it has no intentions, so it must not
-    /// deliver any request until a server is back. Its callers get an error instead of waiting forever.
+    /// Restarts an agent while all servers are down. The agent has no data directory and therefore no intentions, so it
+    /// must not deliver any request until a server is back. Callers get an error instead of waiting forever.
     fn restart_without_servers(&mut self, bug: Option<Bug>) -> Result<(), String> {
         (0..SERVERS).for_each(|place| self.crash(place, false));
         self.crash(SERVICE_HOST, false);
         self.boot(SERVICE_HOST);
         self.start_services()?;
         self.run_for(Duration::from_secs(2));
-        let mut address = SocketAddr::new(self.hosts[CALLER_HOST].ip, STRANGER_PORT);
+        let mut address = SocketAddr::new(self.hosts[CALLER_HOST].ip, UNAUTHORIZED_CALLER_PORT);
         match bug {
             Some(Bug::FrozenProxy) => self.hosts[CALLER_HOST].pause_process(&self.ground, STEP_TIMEOUT, true),
             Some(Bug::ProxyBypass) => address = SocketAddr::new(self.hosts[SERVICE_HOST].ip, VERSIONS[0].1),
@@ -208,10 +209,11 @@ impl World {
         }
         self.heal();
         self.wait_for_response_body(EDGE_PORT, "/", "v2")?;
-        self.wait_for_response_body(STRANGER_PORT, DENIED_PATH, "RBAC: access denied\n")
+        self.wait_for_response_body(UNAUTHORIZED_CALLER_PORT, DENIED_PATH, "RBAC: access denied\n")
     }
 
-    /// Starts and registers the instances of `api`. A simulated agent does not store its registrations.
+    /// Starts and registers the instances of `api`. This must be repeated after a restart, because a simulated agent
+    /// does not store its registrations.
     fn start_services(&mut self) -> Result<(), String> {
         let ip = self.hosts[SERVICE_HOST].ip;
         for (version, port) in VERSIONS {
@@ -300,7 +302,7 @@ fn intentions_entry(action_for_shop: &str) -> Value {
     ]})
 }
 
-/// Sends POST requests, each of which must succeed. The load uses POST because proxies must not retry it.
+/// Sends POST requests, each of which must succeed. The method is POST because proxies must not retry POST requests.
 async fn send_load(scene: ClientContext, address: SocketAddr, is_running: Arc<AtomicBool>) -> Result<(), String> {
     let mut client = scene.client_for_address("load", address);
     while is_running.load(Ordering::Relaxed) {

@@ -1,8 +1,8 @@
 //! Simulated clusters of whole agents: gossip, Raft, RPC, HTTP, the catalog and DNS together.
 //!
-//! This module drives a run: boot, form a cluster by gossip, inject faults under client load, heal, converge, lose one
-//! agent permanently, and check. Agents start as they do in the real process; the network, disks, clocks and randomness
-//! are simulated.
+//! This module drives a run. It boots the agents, lets them form a cluster by gossip, and injects faults under client
+//! load. It then heals the faults, waits for convergence, crashes one agent permanently, and runs the final checks.
+//! Agents start as they do in the real process; the network, disks, clocks and randomness are simulated.
 
 pub mod access;
 pub mod alerts;

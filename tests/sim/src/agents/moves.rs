@@ -1,4 +1,4 @@
-//! Host address changes, and the host names that keep resolving to the moved hosts.
+//! Simulates hosts that change their address, and DNS names that follow those hosts.
 //!
 //! Wildcard listeners move with the host. Existing connections keep the old address and stall unless that address comes
 //! back.
@@ -40,7 +40,7 @@ impl Net {
         self.inner().names.insert(name.to_owned(), ips);
     }
 
-    /// Sets the range of times that a stream survives a partition before it breaks, in microseconds.
+    /// Sets the minimum and maximum time that a stream survives a partition before the stream breaks, in microseconds.
     pub fn set_stall_timeout(&self, least_us: u64, most_us: u64) {
         self.inner().patience_us = (least_us, most_us);
     }

@@ -1,7 +1,8 @@
-//! NATs with metered uplinks. A host's NAT handles the host's traffic with other /24 networks, except the network of
-//! the simulated users.
+//! Simulated NATs with metered uplinks. A host's NAT handles all traffic between that host and other /24 networks,
+//! except for the network of the simulated users.
 //!
-//! A NAT admits only responses. It translates the addresses of datagrams, but not the addresses of TCP connections.
+//! A NAT accepts inbound traffic only in response to outbound traffic. It translates the addresses of datagrams, but
+//! not the addresses of TCP connections.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -10,7 +11,7 @@ use std::time::Duration;
 use super::net::Net;
 use super::scene::CLIENT_IP;
 
-/// The default time after the last outbound datagram at which a UDP mapping expires, in microseconds.
+/// The default lifetime of a UDP mapping after its last outbound datagram, in microseconds.
 const MAPPING_LIFETIME_US: u64 = 30_000_000;
 
 /// The sizes of the UDP and TCP headers, each including the IPv4 header.
@@ -20,10 +21,11 @@ const TCP_HEADER_BYTES: usize = 52;
 const FIRST_CHANGING_PORT: u16 = 20_000;
 const FIRST_PUBLIC_ADDRESS: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 0);
 
-/// The bit of a QUIC packet's first byte that only handshake packets have.
+/// The bit in a QUIC packet's first byte that is set only in handshake packets.
 const LONG_HEADER_BIT: u8 = 0x80;
 
-/// A firewall that passes QUIC handshakes, and other packets only for a while after a handshake.
+/// A firewall that always lets QUIC handshakes through. It lets other packets through only for a limited time after a
+/// handshake.
 struct QuicFirewall {
     lifetime_us: u64,
     open_until_us: u64,
@@ -117,7 +119,8 @@ impl Nats {
         self.by_host.contains_key(&host) && is_remote(host, other)
     }
 
-    /// Returns the host behind a NAT's public address. Any other address is returned unchanged.
+    /// If `address` is the public address of a NAT, returns the address of the host behind that NAT. Otherwise returns
+    /// `address` unchanged.
     pub fn host_at(&self, address: IpAddr) -> IpAddr {
         self.by_host.iter().find(|(_, nat)| nat.public == address).map_or(address, |(host, _)| *host)
     }
@@ -179,14 +182,16 @@ impl Net {
         }
     }
 
-    /// Sets when a host's current NAT forgets an idle UDP flow, and which port the flow gets afterward.
+    /// Sets the idle timeout for UDP flows in a host's current NAT. `ports` determines which public port a flow gets
+    /// after it has expired.
     pub fn set_nat_timeout(&self, host: IpAddr, timeout: Duration, ports: PublicPorts) {
         let mut inner = self.inner();
         let nat = inner.nats.by_host.get_mut(&host).expect("the host is behind a NAT");
         (nat.mapping_lifetime_us, nat.ports) = (u64::try_from(timeout.as_micros()).expect("a short time"), ports);
     }
 
-    /// Puts a host behind a firewall that drops the packets of a QUIC connection from `lifetime` after its handshake on.
+    /// Puts a host behind a firewall that starts to drop a QUIC connection's packets once `lifetime` has passed since
+    /// the handshake.
     pub fn cut_quic_connections_after(&self, host: IpAddr, lifetime: Duration) {
         let lifetime_us = u64::try_from(lifetime.as_micros()).expect("a short time");
         self.inner().nats.firewalls.insert(host, QuicFirewall { lifetime_us, open_until_us: 0 });

@@ -19,7 +19,7 @@ use crate::outside::SimRandom;
 use crate::trace::Trace;
 
 /// The timeout for an unanswered connection attempt, in microseconds.
-const DIAL_US_MAX: u64 = 3_000_000;
+const DIAL_TIMEOUT_US: u64 = 3_000_000;
 
 /// The retry interval for traffic blocked by a partition, in microseconds.
 const PARTITION_RETRY_INTERVAL_US: u64 = 100_000;
@@ -30,7 +30,7 @@ const RETRANSMIT_DELAY_US: u64 = 200_000;
 /// The first ephemeral port.
 const FIRST_EPHEMERAL_PORT: u16 = 20_000;
 
-/// The range of times that a stream survives a partition before it breaks, in microseconds.
+/// The minimum and maximum time that a stream survives a partition before the stream breaks, in microseconds.
 const STALL_TIMEOUT_US: (u64, u64) = (1_000_000, 5_000_000);
 
 /// Network conditions: latency, loss and duplication.
@@ -76,7 +76,7 @@ pub(super) enum Event {
         connection: u64,
         to: usize,
     },
-    /// The kernel of a dead process resets its connection.
+    /// The host's kernel resets a connection of a process that has died.
     Reset {
         connection: u64,
         to: usize,
@@ -90,8 +90,8 @@ pub(super) struct Dial {
     answer: oneshot::Sender<io::Result<SimStream>>,
 }
 
-/// Actions deferred until the network's lock is released, because each action may wake or drop something that reenters
-/// the network.
+/// Actions that are deferred until the network's lock is released. An action may wake a task or drop a value, and
+/// either can call back into the network.
 #[derive(Default)]
 pub(super) struct DeferredActions {
     pub wake: Vec<Waker>,
@@ -133,7 +133,7 @@ pub struct Net {
 pub(super) struct Inner {
     weather: NetworkConditions,
     pub(super) patience_us: (u64, u64),
-    /// Whether the bug that [`Net::forbid_reconnects`] plants is active.
+    /// Whether [`Net::forbid_reconnects`] has injected its bug.
     pub(super) forbids_reconnects: bool,
     /// The blocked directions, as (from, to).
     cut: BTreeSet<(IpAddr, IpAddr)>,
@@ -335,7 +335,7 @@ impl Net {
         let (from, to) = (dial.from.ip(), dial.to.ip());
         let lives = inner.boot_number(from).zip(inner.boot_number(to)).filter(|_| !inner.nats.is_behind_nat(to, from));
         let Some((of_caller, of_called)) = lives.filter(|_| !inner.is_cut(from, to) && !inner.is_cut(to, from)) else {
-            if now - dial.since < DIAL_US_MAX {
+            if now - dial.since < DIAL_TIMEOUT_US {
                 inner.schedule_event(now + PARTITION_RETRY_INTERVAL_US, Event::Dial(dial));
                 return;
             }
@@ -378,7 +378,7 @@ impl Net {
             let Some(open) = inner.connections.get(&connection) else { return };
             let (sender, receiver) = (&open.ends[1 - to], &open.ends[to]);
             let is_up = inner.boot_number(receiver.host);
-            // A host that has changed its address sends nothing from the old address.
+            // The segment stalls if the sender's address has changed, because a host cannot send from its old address.
             let has_moved = !sender.is_gone && inner.boot_number(sender.host) != Some(sender.life);
             if inner.is_cut(sender.host, receiver.host) || has_moved || open.is_unmapped || is_up.is_none() {
                 let open = inner.connections.get_mut(&connection).expect("it was there");

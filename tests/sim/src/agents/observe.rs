@@ -11,7 +11,7 @@ use crate::invariants::prefix::digest;
 
 /// The maximum time that a blocking query may stay blocked after its agent applies a change, in milliseconds on the
 /// agent's clock.
-pub(super) const WAKE_DEADLINE_MS: u64 = 2_000;
+pub(super) const WAKE_DELAY_MS_MAX: u64 = 2_000;
 
 impl World {
     /// Checks every agent.
@@ -79,7 +79,7 @@ impl World {
                 continue;
             }
             let since_ms = *asleep.overdue_since_ms.get_or_insert(life.ran_ms);
-            if life.ran_ms - since_ms > WAKE_DEADLINE_MS {
+            if life.ran_ms - since_ms > WAKE_DELAY_MS_MAX {
                 overslept = Some((*number, format!("wake: a query of {} sleeps past {index}", host.name)));
             }
         }

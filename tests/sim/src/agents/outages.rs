@@ -1,6 +1,8 @@
-//! The disks of 1 or 3 servers fill up or turn read-only at random steps, while clients work.
+//! Simulates disk outages under client load, in a cluster of 1 or 3 servers. At random times, the servers' disks fill
+//! up or become read-only.
 //!
-//! No acknowledged write is lost, no agent exits, and writes resume through every agent.
+//! The simulation verifies that no acknowledged write is lost, that no agent exits, and that writes through every agent
+//! succeed again after the outages.
 
 use std::time::Duration;
 

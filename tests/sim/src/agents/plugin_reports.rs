@@ -22,9 +22,9 @@ const SERVERS: usize = 3;
 /// The timeout for each wait. It allows for failure detection, an election and the reporter's longest backoff.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The plugin version that all servers report, and the signals of their reporters.
+/// The plugin version that all servers report, and one signal per server that notifies its reporter of a change.
 #[derive(Default)]
-struct Fleet {
+struct ReporterInputs {
     version: Arc<Mutex<String>>,
     changed: [Arc<Notify>; SERVERS],
 }
@@ -42,7 +42,7 @@ pub fn run(seed: u64) -> Outcome {
 
 impl World {
     fn check_reports_survive_failures(&mut self) -> Result<(), String> {
-        let fleet = Fleet::default();
+        let fleet = ReporterInputs::default();
         (0..SERVERS).try_for_each(|place| self.start_reporter(place, &fleet))?;
         for round in 0..2 {
             let version = format!("1.0.{round}");
@@ -50,7 +50,7 @@ impl World {
             fleet.changed.iter().for_each(|changed| changed.notify_one());
             self.expect_reports(0, &version, None)?;
 
-            // The reports do not change, so only the election can make the agents send the reports again.
+            // Crash the leader. The reports stay the same, so only the election can cause the agents to resend them.
             let is_leader =
                 |life: &AgentProcess| life.consensus().is_some_and(|consensus| consensus.leadership().is_self);
             let leader = self.hosts.iter().position(|host| host.life.as_ref().is_some_and(is_leader)).unwrap_or(0);
@@ -69,7 +69,7 @@ impl World {
         Some((life, Arc::new(Api::Server(life.with_agent(|agent| agent.server().cloned())??))))
     }
 
-    fn start_reporter(&mut self, place: usize, fleet: &Fleet) -> Result<(), String> {
+    fn start_reporter(&mut self, place: usize, fleet: &ReporterInputs) -> Result<(), String> {
         self.run_until(TIMEOUT, |world| world.server_api(place).is_some());
         let (life, api) = self.server_api(place).ok_or("plugin reports: a server did not start")?;
         let version = Arc::clone(&fleet.version);

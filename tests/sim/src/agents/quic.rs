@@ -19,9 +19,9 @@ use super::net::{Datagram, Net};
 /// frames a whole handshake flight fits one datagram, so that the number of datagrams depends only on the seed.
 const MTU: u16 = 9_000;
 
-/// The grace period of the planted reconnect bug, in microseconds. The bug allows handshakes with an address for this
-/// long after that address's first datagram.
-const FIRST_CONNECTION_US: u64 = 10_000_000;
+/// The grace period of the injected reconnect bug, in microseconds. The period starts when the first datagram arrives
+/// from an address. Until the period ends, the socket still sends handshakes to that address.
+const RECONNECT_GRACE_PERIOD_US: u64 = 10_000_000;
 
 struct Socket {
     net: Net,
@@ -47,7 +47,7 @@ impl Socket {
     fn is_reconnect(&self, transmit: &Transmit<'_>) -> bool {
         let is_handshake = transmit.contents.first().is_some_and(|flags| flags & 0x80 != 0);
         let contacts = self.first_contact_us.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_old = |first_us: &u64| self.net.clock.elapsed_us() > first_us + FIRST_CONNECTION_US;
+        let is_old = |first_us: &u64| self.net.clock.elapsed_us() > first_us + RECONNECT_GRACE_PERIOD_US;
         is_handshake && contacts.get(&transmit.destination).is_some_and(is_old)
     }
 }

@@ -10,8 +10,8 @@ use super::net::Net;
 use super::sockets::HostNetwork;
 use crate::client::Client;
 use crate::invariants::durability::Durability;
-use crate::invariants::index::IndexOrder;
-use crate::invariants::leader::Leaders;
+use crate::invariants::index::IndexOrderChecker;
+use crate::invariants::leader::SingleLeaderChecker;
 use crate::invariants::prefix::AppliedPrefixChecker;
 use crate::outside::SimRandom;
 use crate::trace::Trace;
@@ -42,13 +42,13 @@ pub struct ClientContext {
 #[derive(Default)]
 pub struct Checks {
     /// The checker that each term has at most one leader.
-    pub leaders: Leaders,
+    pub leaders: SingleLeaderChecker,
     /// The checker that all servers apply the same log prefix.
     pub prefixes: AppliedPrefixChecker,
     /// The checker that acknowledged writes survive.
     pub durability: Durability,
     /// The checker that indexes never decrease on one agent.
-    pub index: IndexOrder,
+    pub index: IndexOrderChecker,
     /// The checker that the histories of keys are linearizable.
     pub histories: Histories,
     /// The pending blocking queries, which must not miss a change.
@@ -71,7 +71,7 @@ pub struct PendingQuery {
     pub seen: u64,
     /// The run number of the agent process that received the query.
     pub life: u64,
-    /// The agent's uptime when its state was first found to be past the index `seen`.
+    /// The agent's uptime at which the simulation first noticed a change to the watched key with an index above `seen`.
     pub overdue_since_ms: Option<u64>,
 }
 

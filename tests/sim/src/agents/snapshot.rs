@@ -15,7 +15,7 @@ use crate::world::Report;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The number of keys. With `VALUE_BYTES` each, they make a snapshot of several chunks.
-const KEYS: usize = 50;
+const KEY_COUNT: usize = 50;
 const VALUE_BYTES: usize = 20_000;
 
 /// Restores a snapshot while the leader dies. Call outside a runtime.
@@ -38,7 +38,7 @@ fn first_letters_of_kv_values(host: &Host) -> Option<String> {
     let value = |number| {
         state.kv.get(&snapshot_key_name(number)).and_then(|entry| entry.value.first().copied().map(char::from))
     };
-    let mut found: Vec<char> = (0..KEYS).map(|number| value(number).unwrap_or('-')).collect();
+    let mut found: Vec<char> = (0..KEY_COUNT).map(|number| value(number).unwrap_or('-')).collect();
     found.dedup();
     Some(found.into_iter().collect())
 }
@@ -74,7 +74,7 @@ impl World {
     }
 
     fn fill_keys_with_letter(&mut self, letter: &str) -> Result<(), String> {
-        for number in 0..KEYS {
+        for number in 0..KEY_COUNT {
             let value = letter.repeat(VALUE_BYTES).into();
             self.request_until_ok("PUT", format!("/v1/kv/{}", snapshot_key_name(number)), value)?;
         }
@@ -114,7 +114,8 @@ impl World {
         }
         let status = self.people.block_on(asked).expect("clients do not panic");
 
-        // Once a later write is on every server, all earlier writes are on every server too.
+        // Write a marker key and wait for it. Once the marker is on every server, all earlier writes are on every
+        // server too.
         self.request_until_ok("PUT", "/v1/kv/last".to_owned(), "1".into())?;
         let has_last = |host: &Host| {
             host.life

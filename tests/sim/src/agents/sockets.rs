@@ -150,7 +150,7 @@ impl Datagrams for SimSocket {
     }
 
     fn send<'a>(&'a self, bytes: &'a [u8], to: SocketAddr) -> BoxFuture<'a, io::Result<()>> {
-        // A socket bound to an address that the host no longer has cannot send.
+        // Sending fails if the socket is bound to an address that the host no longer has.
         let from = self.host.reachable_address(self.address);
         Box::pin(async move {
             self.net.send_datagram(from?, to, bytes);

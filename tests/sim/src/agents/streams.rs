@@ -28,12 +28,12 @@ pub(super) struct End {
     pub is_gone: bool,
 }
 
-/// The state of a connection. End 0 is the dialer; each direction has the index of its receiving end.
+/// The state of a connection. `ends[0]` is the end that dialed. `ways[i]` is the direction that delivers to `ends[i]`.
 pub(super) struct Connection {
     pub ends: [End; 2],
     ways: [Direction; 2],
     is_broken: bool,
-    /// Whether a NAT has lost the connection's mapping, and drops the connection's packets.
+    /// Whether a NAT has lost the connection's mapping and therefore drops the connection's packets.
     pub is_unmapped: bool,
     /// The time that a direction may stall before the connection breaks, in microseconds.
     breaks_after: u64,

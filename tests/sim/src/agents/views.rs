@@ -1,8 +1,8 @@
-//! A client agent's views while leaders change, snapshots are restored and permissions change.
+//! Simulates a client agent's cached views during leader changes, snapshot restores and permission changes.
 //!
-//! An operator makes one change at a time, and then reads every query directly from a server. Watchers send the same
-//! queries to the client agent. The watchers' responses must equal the direct reads at the same index, their indexes
-//! must never decrease, and in the end every watcher must have the final state.
+//! An operator makes one change at a time, and then sends every query directly to a server (a direct read). Watchers
+//! send the same queries to the client agent. Each response to a watcher must equal the direct read at the same index.
+//! A watcher's index must never decrease, and in the end every watcher must have the final state.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -35,7 +35,7 @@ const QUERIES: [(&str, &str); 3] = [
     (READER_TOKEN, "/v1/health/connect/api?"),
 ];
 
-/// The query and the additional parameter of each watcher.
+/// The watchers, each given as an index into `QUERIES` and an additional query parameter.
 const WATCHERS: [(usize, &str); 4] = [(0, ""), (1, ""), (1, "&cached"), (2, "&stale")];
 
 #[derive(Default)]
@@ -101,8 +101,8 @@ impl World {
         Ok(())
     }
 
-    /// Crashes or freezes the leader until another server is the leader. A follower may crash as well, so that
-    /// subscriptions move to another server.
+    /// Crashes or freezes the leader, and waits until another server becomes the leader. A follower may crash as well,
+    /// so that subscriptions move to another server.
     fn replace_leader(&mut self) {
         let leader = (0..SERVERS).find(|place| self.scene.believes_is_leader(*place)).unwrap_or_default();
         if self.random.below(2) == 0 {
@@ -136,7 +136,8 @@ impl Observations {
     }
 
     /// Compares each watcher response with the direct read at the same index, and returns the number of responses
-    /// compared. The cluster's own writes create a few indexes that have no direct read.
+    /// compared. Skips responses that have no such direct read, because the cluster's own writes create a few extra
+    /// indexes.
     fn compare_with_direct_reads(&self) -> Result<usize, String> {
         let mut compared = 0;
         for (query, index, body) in &self.watched {
@@ -200,7 +201,7 @@ impl Workload {
         let snapshot = self.send(ROOT_TOKEN, "GET", "/v1/snapshot", "").await.body;
         self.read_directly().await;
         (0..WATCHERS.len()).for_each(|watcher| drop(tokio::spawn(self.clone().watch(watcher))));
-        // Every seed has a restore and a change of permissions.
+        // Decide in advance when the restore and the permission change happen, so that every seed includes both.
         let restore_at = self.scene.random_below(CHANGES);
         let restrict_at = (restore_at + 1 + self.scene.random_below(CHANGES - 1)) % CHANGES;
         for change in 0..CHANGES {
@@ -218,7 +219,7 @@ impl Workload {
             self.read_directly().await;
             self.observations().changes += 1;
         }
-        // A write whose request timed out may still arrive, so the final state is read again.
+        // Repeat the direct reads while any watcher differs, because a write that timed out may still be applied.
         while self.observations().find_lagging_watcher().is_some() {
             self.scene.pause(100, 200).await;
             self.read_directly().await;

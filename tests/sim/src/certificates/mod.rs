@@ -1,7 +1,8 @@
 //! CA rotation and revocation, with whole agents that require mTLS.
 //!
-//! A thief is an ordinary agent that runs on a copy of a stolen disk. The copy of a lone server leads a cluster of its
-//! own, so it issues new certificates with the stolen key, and answers sites in the name of the hub.
+//! A thief is an ordinary agent that runs on a copy of a stolen disk. If the disk belonged to a cluster's only server,
+//! the thief becomes the leader of its own cluster. The thief then issues new certificates with the stolen CA key, and
+//! impersonates the hub to sites.
 
 pub mod revocation;
 pub mod rotation;
@@ -22,10 +23,11 @@ use crate::outside::SimRandom;
 use crate::world::Report;
 
 /// The lifetime of a certificate, which is also the grace period of a former CA.
-const LIFETIME: Duration = Duration::from_secs(120);
+const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(120);
 
-/// The time in which connected agents and sites must learn of a new CA. It is too short for a scheduled renewal to help.
-const PROMPTLY: Duration = Duration::from_secs(15);
+/// The time limit for connected agents and sites to learn of a new CA. It is so short that they cannot rely on a
+/// scheduled certificate renewal.
+const CA_PROPAGATION_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The DNS name at which sites dial the hub.
 const HUB_NAME: &str = "hub.test";
@@ -79,7 +81,7 @@ fn simulate(seed: u64, story: impl FnOnce(&mut World) -> Result<(), String>) -> 
     Report { digest: world.ground.trace.digest(), broken, tail: world.ground.trace.tail() }
 }
 
-/// Installation.
+/// Methods that set up the hosts.
 impl World {
     fn new_host(&self, node: Node, settings: Value) -> Host<Node> {
         let mut config = json!({
@@ -93,7 +95,7 @@ impl World {
             "verify_incoming": true,
             "verify_outgoing": true,
             "verify_server_hostname": true,
-            "certificate_lifetime": format!("{}s", LIFETIME.as_secs()),
+            "certificate_lifetime": format!("{}s", CERTIFICATE_LIFETIME.as_secs()),
             "performance": { "raft_multiplier": 10 },
         });
         settings.as_object().into_iter().flatten().for_each(|(key, value)| config[key] = value.clone());
@@ -144,7 +146,7 @@ impl World {
     /// Starts a datacenter with one server, which joins the hub with a site invitation or a WAN invitation.
     fn add_datacenter(&mut self, node: Node, invitation: &Value) -> Result<(), String> {
         self.start(self.new_host(node, json!({ "server": true, "bootstrap": true, "retry_join_wan": [invitation] })))?;
-        self.expect_hub(node, "operator")
+        self.expect_reaches_hub(node, "operator")
     }
 
     /// Starts [`THIEF`] on a copy of the disk of `victim`.
@@ -156,7 +158,8 @@ impl World {
         self.start(thief)
     }
 
-    /// Steals the hub's only server, and lets the thief certify [`FORGED_CLIENT`]. Both are then switched off.
+    /// Starts a thief on a copy of the hub's only server, and has the thief issue a certificate to [`FORGED_CLIENT`].
+    /// Then powers off the thief and that client.
     fn steal_ca_key(&mut self) -> Result<(), String> {
         self.steal(HUB[0])?;
         self.request(THIEF, "", "PUT kv/owner", "\"thief\"")?;
@@ -185,9 +188,9 @@ impl World {
     }
 }
 
-/// Checks.
+/// Methods that check the expected outcomes.
 impl World {
-    /// Sends a request once, because a repeated rotation would rotate again.
+    /// Sends a request without retries, because retrying a rotation request would rotate the CA again.
     fn send_once(&mut self, node: Node, request: &str) -> Result<Value, String> {
         let (api, request) = (Api::new(&self.ground), request.to_owned());
         self.complete(async move { Ok(api.send_ok(node, &request, "").await?.json()) })
@@ -212,10 +215,10 @@ impl World {
         })
     }
 
-    /// Fails if `request` succeeds at any time within [`PROMPTLY`].
+    /// Fails if `request` succeeds at any time within [`CA_PROPAGATION_TIMEOUT`].
     fn expect_failure(&mut self, node: Node, request: &str) -> Result<(), String> {
         self.request(node, "", "GET agent/self", "")?;
-        let end_us = self.ground.clock.deadline_us(PROMPTLY);
+        let end_us = self.ground.clock.deadline_us(CA_PROPAGATION_TIMEOUT);
         while self.ground.clock.elapsed_us() < end_us {
             if let Ok(found) = self.send_once(node, request) {
                 return Err(format!("rejection: {}: {request} returned {found}", node.name));
@@ -233,12 +236,13 @@ impl World {
         self.expect_failure(node, "PUT kv/probe")
     }
 
-    /// Waits until a site or a federated datacenter reaches the hub that belongs to `owner`.
-    fn expect_hub(&mut self, node: Node, owner: &'static str) -> Result<(), String> {
+    /// Waits until a site or a federated datacenter reaches a hub whose KV key `owner` has the given value. That value
+    /// distinguishes the real hub from the thief.
+    fn expect_reaches_hub(&mut self, node: Node, owner: &'static str) -> Result<(), String> {
         self.wait_for(node, "GET kv/owner?raw&consistent&dc=hub", RECOVERY_TIMEOUT, move |found| found == owner)
     }
 
-    fn expect_no_hub(&mut self, node: Node) -> Result<(), String> {
+    fn expect_hub_unreachable(&mut self, node: Node) -> Result<(), String> {
         self.expect_failure(node, "GET kv/owner?raw&consistent&dc=hub")
     }
 
@@ -252,15 +256,15 @@ impl World {
     /// Waits until these nodes have a certificate from the current CA.
     fn expect_current_ca(&mut self, at: Node, nodes: &[Node]) -> Result<(), String> {
         let names: Vec<_> = nodes.iter().map(|node| json!(node.name)).collect();
-        self.wait_for(at, "GET operator/ca", PROMPTLY, move |found| {
+        self.wait_for(at, "GET operator/ca", CA_PROPAGATION_TIMEOUT, move |found| {
             found["CAs"][0]["Nodes"].as_array().is_some_and(|moved| names.iter().all(|name| moved.contains(name)))
         })
     }
 
-    /// Waits until a server lists a node neither as a member nor in the catalog.
+    /// Waits until `node` has disappeared from both the member list and the catalog of the server `at`.
     fn expect_expelled(&mut self, at: Node, node: Node) -> Result<(), String> {
         for (request, field) in [("GET agent/members", "Name"), ("GET catalog/nodes", "Node")] {
-            self.wait_for(at, request, PROMPTLY, move |found| {
+            self.wait_for(at, request, CA_PROPAGATION_TIMEOUT, move |found| {
                 found.as_array().is_some_and(|all| all.iter().all(|listed| listed[field] != node.name))
             })?;
         }

@@ -4,12 +4,16 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use super::{ABSENT_CLIENT, ABSENT_SITE, CLIENT, FORGED_CLIENT, HUB, HUB_NAME, PROMPTLY, SITE, THIEF, World, simulate};
+use super::{
+    ABSENT_CLIENT, ABSENT_SITE, CA_PROPAGATION_TIMEOUT, CLIENT, FORGED_CLIENT, HUB, HUB_NAME, SITE, THIEF, World,
+    simulate,
+};
 use crate::federation::driver::Driver;
 use crate::federation::host::Address;
 use crate::world::Report;
 
-/// Revokes a running client, and invites its name again. A copy of its disk must stay rejected.
+/// Revokes a running client agent, and then lets a client agent with the same name join with a new invitation. The
+/// thief, which has a copy of the old disk, must still be rejected.
 pub fn run_client_revocation(seed: u64) -> Report {
     simulate(seed, |world| {
         world.install_hub()?;
@@ -21,7 +25,7 @@ pub fn run_client_revocation(seed: u64) -> Report {
         world.expect_accepted(THIEF)?;
 
         world.send_once(HUB[1], "PUT operator/revocation/client")?;
-        // The other servers apply the revocation with the next heartbeat.
+        // Wait for the other servers, which apply the revocation with the next heartbeat.
         world.run_for(Duration::from_secs(2))?;
         world.expect_rejected(THIEF)?;
         HUB[..3].iter().try_for_each(|server| world.expect_expelled(*server, CLIENT))?;
@@ -29,14 +33,15 @@ pub fn run_client_revocation(seed: u64) -> Report {
         world.cut_power(&[THIEF]);
         world.host(CLIENT).config["retry_join"] = json!([world.invite(HUB[0], json!({}))?]);
         world.boot(&[CLIENT]);
-        world.wait_for(CLIENT, "PUT kv/probe", PROMPTLY, |_| true)?;
+        world.wait_for(CLIENT, "PUT kv/probe", CA_PROPAGATION_TIMEOUT, |_| true)?;
         world.cut_power(&[CLIENT]);
         world.boot(&[THIEF]);
         world.expect_rejected(THIEF)
     })
 }
 
-/// Revokes a hub's running first server while another server, a client and a site are off.
+/// Revokes a hub's first server while that server is running. Another server, a client agent and a site are powered off
+/// at the time.
 pub fn run_server_revocation(seed: u64) -> Report {
     simulate(seed, |world| {
         let image = world.install_hub()?;
@@ -52,7 +57,7 @@ pub fn run_server_revocation(seed: u64) -> Report {
         }
         world.ground.net.set_dns_name(HUB_NAME, HUB[1].ip());
         world.restart(&[SITE]);
-        world.expect_hub(SITE, "operator")?;
+        world.expect_reaches_hub(SITE, "operator")?;
         let backup = world.request(HUB[1], "", "GET snapshot", "")?.body;
         world.cut_power(&[HUB[3], ABSENT_CLIENT, ABSENT_SITE]);
 
@@ -75,7 +80,8 @@ pub fn run_server_revocation(seed: u64) -> Report {
 }
 
 impl World {
-    /// Gives [`FORGED_CLIENT`] an unexpired certificate from the stolen key, and lets it call the real servers.
+    /// Gives [`FORGED_CLIENT`] an unexpired certificate that is signed with the stolen key, and verifies that the real
+    /// servers reject that client.
     fn expect_new_certificate_of_thief_to_be_rejected(&mut self) -> Result<(), String> {
         let addresses: Vec<_> = self.hosts.iter().map(|host| host.node.ip()).collect();
         let is_thief = |ip| [THIEF.ip(), FORGED_CLIENT.ip()].contains(&ip);
@@ -83,7 +89,7 @@ impl World {
         self.host(FORGED_CLIENT).config["retry_join"] = json!([THIEF.ip()]);
         self.boot(&[THIEF, FORGED_CLIENT]);
         self.expect_accepted(FORGED_CLIENT)?;
-        // The revoked server would accept the certificate.
+        // Also power off the revoked server, because it would accept the certificate.
         self.cut_power(&[THIEF, FORGED_CLIENT, HUB[0]]);
         self.ground.net.set_partitions(&addresses, |_, _| false);
         self.host(FORGED_CLIENT).config["retry_join"] = json!([HUB[1].ip()]);
@@ -93,7 +99,8 @@ impl World {
         Ok(())
     }
 
-    /// Lets the thief take over the hub's DNS name twice. A site accepts the thief only until it has reached the hub.
+    /// Points the hub's DNS name at the thief, then at the real hub, and then at the thief again. A site may accept the
+    /// thief only as long as the site has not reached the real hub since the revocation.
     fn expect_only_uninformed_site_to_accept_thief(&mut self) -> Result<(), String> {
         let addresses: Vec<_> = self.hosts.iter().map(|host| host.node.ip()).collect();
         let is_site = |ip| [SITE.ip(), ABSENT_SITE.ip()].contains(&ip);
@@ -101,12 +108,12 @@ impl World {
         self.ground.net.set_partitions(&addresses, |from, to| is_cut(from, to) || is_cut(to, from));
         self.boot(&[THIEF]);
         self.direct_sites_to(THIEF.ip());
-        self.expect_hub(ABSENT_SITE, "thief")?;
-        self.expect_no_hub(SITE)?;
+        self.expect_reaches_hub(ABSENT_SITE, "thief")?;
+        self.expect_hub_unreachable(SITE)?;
         self.direct_sites_to(HUB[1].ip());
-        [SITE, ABSENT_SITE].into_iter().try_for_each(|site| self.expect_hub(site, "operator"))?;
+        [SITE, ABSENT_SITE].into_iter().try_for_each(|site| self.expect_reaches_hub(site, "operator"))?;
         self.direct_sites_to(THIEF.ip());
-        self.expect_no_hub(ABSENT_SITE)
+        self.expect_hub_unreachable(ABSENT_SITE)
     }
 
     fn direct_sites_to(&mut self, hub: std::net::IpAddr) {

@@ -7,19 +7,20 @@ use serde_json::json;
 use tokio::time::sleep;
 
 use super::{
-    ABSENT_CLIENT, ABSENT_SITE, CLIENT, FORGED_CLIENT, HUB, HUB_NAME, LIFETIME, Node, PROMPTLY, SITE, THIEF, World,
-    simulate,
+    ABSENT_CLIENT, ABSENT_SITE, CA_PROPAGATION_TIMEOUT, CERTIFICATE_LIFETIME, CLIENT, FORGED_CLIENT, HUB, HUB_NAME,
+    Node, SITE, THIEF, World, simulate,
 };
 use crate::federation::api::{Api, RECOVERY_TIMEOUT};
 use crate::federation::driver::Driver;
 use crate::federation::host::Address;
 use crate::world::Report;
 
-const ROTATE: &str = "POST operator/ca/rotate";
+const ROTATE_CA_REQUEST: &str = "POST operator/ca/rotate";
 const LATE_CLIENT: Node = Node::hub("late", 13);
 const LATE_SITE: Node = Node { datacenter: "late", name: "late-shop", number: 23 };
 
-/// Rotates a hub's CA as often as possible, under load, while a client and a site are off and invitations are unused.
+/// Rotates a hub's CA the maximum number of times, under load. During the rotations, a client agent and a site are
+/// powered off, and some invitations have not been used yet.
 pub fn run_hub_rotation(seed: u64) -> Report {
     simulate(seed, |world| {
         let image = world.install_hub()?;
@@ -34,10 +35,10 @@ pub fn run_hub_rotation(seed: u64) -> Report {
         world.cut_power(&[ABSENT_CLIENT, ABSENT_SITE]);
 
         world.rotate_under_load()?;
-        world.run_for(LIFETIME)?;
+        world.run_for(CERTIFICATE_LIFETIME)?;
         world.boot(&[ABSENT_CLIENT, ABSENT_SITE, FORGED_CLIENT]);
         world.expect_accepted(ABSENT_CLIENT)?;
-        world.expect_hub(ABSENT_SITE, "operator")?;
+        world.expect_reaches_hub(ABSENT_SITE, "operator")?;
         world.expect_rejected(FORGED_CLIENT)?;
         world.add_client(LATE_CLIENT, &unused)?;
         world.add_datacenter(LATE_SITE, &image)?;
@@ -46,7 +47,7 @@ pub fn run_hub_rotation(seed: u64) -> Report {
         world.remove_former_cas()?;
         world.restart(&[HUB[0], HUB[1], HUB[2], CLIENT, SITE, ABSENT_SITE]);
         world.expect_accepted(CLIENT)?;
-        [SITE, ABSENT_SITE].into_iter().try_for_each(|site| world.expect_hub(site, "operator"))
+        [SITE, ABSENT_SITE].into_iter().try_for_each(|site| world.expect_reaches_hub(site, "operator"))
     })
 }
 
@@ -57,27 +58,27 @@ pub fn run_site_rotation(seed: u64) -> Report {
         world.add_datacenter(SITE, &image)?;
         world.steal(SITE)?;
         world.cut_power(&[THIEF]);
-        world.send_once(SITE, ROTATE)?;
-        world.expect_hub_to_follow(PROMPTLY)?;
+        world.send_once(SITE, ROTATE_CA_REQUEST)?;
+        world.expect_hub_accepts_site_ca(CA_PROPAGATION_TIMEOUT)?;
 
         world.cut_power(&[HUB[0]]);
-        (1..FORMER_CAS_MAX).try_for_each(|_| world.send_once(SITE, ROTATE).map(drop))?;
+        (1..FORMER_CAS_MAX).try_for_each(|_| world.send_once(SITE, ROTATE_CA_REQUEST).map(drop))?;
         world.boot(&[HUB[0]]);
-        world.expect_hub_to_follow(RECOVERY_TIMEOUT)?;
+        world.expect_hub_accepts_site_ca(RECOVERY_TIMEOUT)?;
 
         world.cut_power(&[SITE]);
         world.boot(&[THIEF]);
-        world.expect_no_hub(THIEF)?;
-        world.request(THIEF, "", ROTATE, "")?;
+        world.expect_hub_unreachable(THIEF)?;
+        world.request(THIEF, "", ROTATE_CA_REQUEST, "")?;
         world.restart(&[THIEF]);
-        world.expect_no_hub(THIEF)?;
+        world.expect_hub_unreachable(THIEF)?;
         world.boot(&[SITE]);
-        world.expect_hub_to_follow(RECOVERY_TIMEOUT)
+        world.expect_hub_accepts_site_ca(RECOVERY_TIMEOUT)
     })
 }
 
-/// Rotates the CAs of two federated datacenters. The invited one must then reject a thief of the inviter's first CA,
-/// although the invitation in its configuration still names that CA.
+/// Rotates the CAs of two federated datacenters, one of which invited the other. A thief has the inviter's first CA
+/// key. The invited datacenter must reject the thief, although its configured invitation still names that first CA.
 pub fn run_federation_rotation(seed: u64) -> Report {
     simulate(seed, |world| {
         world.install_hub()?;
@@ -86,25 +87,26 @@ pub fn run_federation_rotation(seed: u64) -> Report {
         world.add_datacenter(SITE, &invitation)?;
         for node in [HUB[0], SITE] {
             let former = world.send_once(node, "POST operator/ca/rotate?compromised")?["CAs"][1]["Fingerprint"].take();
-            world.run_for(PROMPTLY * 2)?;
-            world.expect_hub(SITE, "operator")?;
+            world.run_for(CA_PROPAGATION_TIMEOUT * 2)?;
+            world.expect_reaches_hub(SITE, "operator")?;
             if node == SITE {
                 world.send_once(SITE, &format!("DELETE operator/ca/former/{}", former.as_str().unwrap_or_default()))?;
             }
         }
         world.restart(&[HUB[0], SITE]);
-        world.expect_hub(SITE, "operator")?;
+        world.expect_reaches_hub(SITE, "operator")?;
 
         world.cut_power(&[HUB[0]]);
         world.ground.net.set_dns_name(HUB_NAME, THIEF.ip());
         world.boot(&[THIEF]);
         world.restart(&[SITE]);
-        world.expect_no_hub(SITE)
+        world.expect_hub_unreachable(SITE)
     })
 }
 
 impl World {
-    /// Rotates the hub's CA up to the limit. Fails if a request of the client or the site fails meanwhile.
+    /// Rotates the hub's CA until the limit on former CAs is reached. Fails if any request from the client agent or the
+    /// site fails during that time.
     fn rotate_under_load(&mut self) -> Result<(), String> {
         let api = Api::new(&self.ground);
         let load = self.users.spawn(async move {
@@ -119,15 +121,15 @@ impl World {
         });
         for _ in 0..FORMER_CAS_MAX {
             self.run_for(Duration::from_millis(self.random.below(3_000)))?;
-            self.send_once(HUB[self.random.below(3) as usize], ROTATE)?;
+            self.send_once(HUB[self.random.below(3) as usize], ROTATE_CA_REQUEST)?;
         }
         self.expect_current_ca(HUB[0], &[HUB[0], HUB[1], HUB[2], CLIENT])?;
-        if self.send_once(HUB[0], ROTATE).is_ok() {
+        if self.send_once(HUB[0], ROTATE_CA_REQUEST).is_ok() {
             return Err("limit: the number of former CAs is unlimited".to_owned());
         }
-        self.run_for(PROMPTLY)?;
+        self.run_for(CA_PROPAGATION_TIMEOUT)?;
         load.abort();
-        // The join error only reports that the load was canceled.
+        // Ignore a `JoinError`, which only means that the load task was canceled.
         self.users.block_on(load).map_or(Ok(()), |error| Err(format!("availability: {error}")))
     }
 
@@ -146,12 +148,13 @@ impl World {
         Ok(())
     }
 
-    /// Waits until the hub knows the site by its current CA, without a pending device, and serves the site.
-    fn expect_hub_to_follow(&mut self, limit: Duration) -> Result<(), String> {
+    /// Waits until the hub has recorded the fingerprint of the site's current CA, lists no pending device for the site,
+    /// and serves the site's requests.
+    fn expect_hub_accepts_site_ca(&mut self, limit: Duration) -> Result<(), String> {
         let current = self.request(SITE, "", "GET operator/ca", "")?.json()["CAs"][0]["Fingerprint"].take();
         self.wait_for(HUB[0], "GET sites", limit, move |sites| {
             sites[0]["Device"]["Fingerprint"] == current && sites[0]["Pending"] == json!([])
         })?;
-        self.expect_hub(SITE, "operator")
+        self.expect_reaches_hub(SITE, "operator")
     }
 }

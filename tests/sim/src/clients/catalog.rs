@@ -7,14 +7,19 @@ use super::ClientContext;
 
 /// The name of the durability record that holds the instance's status. The record has no value while the instance is
 /// deregistered.
-const RECORD: &str = "catalog web";
+const DURABILITY_RECORD_NAME: &str = "catalog web";
 
 /// Runs the catalog workload until `writes_end`. Only one copy of this task may run, because each record has a single
 /// writer.
 pub async fn run(scene: ClientContext) {
     let mut client = scene.client("catalog");
     while Instant::now() < scene.writes_end {
-        let known = scene.oracle.checks().durability.certain_value(RECORD).map(|status| status.map(str::to_owned));
+        let known = scene
+            .oracle
+            .checks()
+            .durability
+            .certain_value(DURABILITY_RECORD_NAME)
+            .map(|status| status.map(str::to_owned));
         let before = known.clone().flatten();
         let next = match (scene.random.below(4), before.as_deref()) {
             (0, Some(_)) => None,
@@ -31,11 +36,11 @@ pub async fn run(scene: ClientContext) {
             ),
             None => ("/v1/catalog/deregister", json!({ "Node": "host", "ServiceID": "web1" })),
         };
-        scene.oracle.checks().durability.record_write_started(RECORD, next);
+        scene.oracle.checks().durability.record_write_started(DURABILITY_RECORD_NAME, next);
         let sent_at = Instant::now();
         if scene.write(&mut client, path, &body.to_string()).await.is_some() {
             let mut checks = scene.oracle.checks();
-            checks.durability.record_acknowledged(RECORD, next);
+            checks.durability.record_acknowledged(DURABILITY_RECORD_NAME, next);
             // Rewriting the same status is not a change.
             if known.is_some_and(|before| before.as_deref() != next) {
                 checks.wake.record_change("service", sent_at, Instant::now());
@@ -53,6 +58,6 @@ pub async fn read(scene: &ClientContext, client: &mut crate::client::Client) {
     let json = response.json();
     let status = json[0]["Checks"].as_array().and_then(|checks| checks.iter().find(|check| check["CheckID"] == "web1"));
     let status = status.and_then(|check| check["Status"].as_str());
-    let verdict = scene.oracle.checks().durability.check_read(RECORD, status);
+    let verdict = scene.oracle.checks().durability.check_read(DURABILITY_RECORD_NAME, status);
     scene.oracle.record_violation(verdict);
 }

@@ -1,4 +1,5 @@
-//! A client that writes, check-and-sets, deletes and reads its own keys, and tracks their possible values.
+//! A KV client that performs writes, check-and-set operations, deletes and reads on its own keys. It tracks the
+//! possible values of each key.
 //!
 //! After a write with an unknown outcome, the client switches to a new prefix. The old keys are never written again, so
 //! their possible values stay known.
@@ -11,7 +12,7 @@ use super::ClientContext;
 use crate::client::{Client, Response};
 
 /// The number of keys under one prefix.
-const KEYS: u64 = 5;
+const KEYS_PER_PREFIX: u64 = 5;
 
 /// Runs a KV client until `writes_end`.
 pub async fn run(scene: ClientContext, number: u64) {
@@ -46,7 +47,7 @@ impl KvClient {
     }
 
     fn random_key(&self) -> String {
-        format!("{}{}", self.prefix(), self.scene.random.below(KEYS))
+        format!("{}{}", self.prefix(), self.scene.random.below(KEYS_PER_PREFIX))
     }
 
     fn next_value(&mut self) -> String {

@@ -8,7 +8,7 @@ use crate::client::Client;
 use crate::invariants::ttl::TrackedSession;
 
 /// The key of the contended lock.
-const LOCK: &str = "lock/one";
+const LOCK_KEY: &str = "lock/one";
 
 /// Competes for the lock until the run ends.
 pub async fn run(scene: ClientContext, number: u64) {
@@ -28,12 +28,12 @@ async fn contend_for_lock(scene: &ClientContext, client: &mut Client, left: &mut
             return;
         }
         let sent_at = Instant::now();
-        let acquire = format!("/v1/kv/{LOCK}?acquire={}", left.session);
+        let acquire = format!("/v1/kv/{LOCK_KEY}?acquire={}", left.session);
         match scene.write(client, &acquire, &left.session).await.as_deref().map(str::trim) {
             Some("true") => {
                 let alive_until = left.renewed_from + TTL;
                 let verdict = scene.oracle.checks().lock.record_acquired(
-                    LOCK,
+                    LOCK_KEY,
                     &left.session,
                     sent_at,
                     Instant::now(),
@@ -69,7 +69,7 @@ async fn hold_lock(scene: &ClientContext, client: &mut Client, left: &mut Tracke
         }
         _ => {
             scene.oracle.checks().lock.record_release_started(&left.session);
-            let release = format!("/v1/kv/{LOCK}?release={}", left.session);
+            let release = format!("/v1/kv/{LOCK_KEY}?release={}", left.session);
             scene.write(client, &release, "").await.is_some()
         }
     }

@@ -52,7 +52,7 @@ impl ClientContext {
     /// Reads `query`, and checks that the response's index is not lower than the index of an earlier read.
     ///
     /// # Errors
-    /// The connection was refused or broke.
+    /// Fails if the connection is refused or breaks.
     pub async fn read(&self, client: &mut Client, query: &str, parameters: &str) -> io::Result<Response> {
         let floor = self.oracle.checks().index.min_valid_index(query);
         let response = client.request("GET", &format!("{query}{parameters}"), "").await?;

@@ -67,7 +67,7 @@ pub async fn watch(scene: ClientContext, number: u64, subject: WatchTarget, quie
                 }
                 known = response.index.map(|index| (index, now));
             }
-            // The index remains valid, and the retry returns any missed changes immediately.
+            // Retry with the same index. That index remains valid, so the retry returns any missed changes immediately.
             Ok(_) | Err(_) => scene.pause(20, 200).await,
         }
     }

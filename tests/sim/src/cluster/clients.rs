@@ -187,12 +187,12 @@ pub struct PendingQuery {
     pub seen: u64,
     /// The store that the watcher watches.
     pub store: Arc<agent_core::store::Store>,
-    /// The time at which the store was first found to be past the index `seen`.
+    /// The time at which a check first noticed that the watched key's index differs from `seen`.
     pub overdue_since: Option<Instant>,
 }
 
 impl PendingQuery {
-    /// Returns whether the watcher has missed a change for longer than a wake-up can take.
+    /// Returns whether a change has been waiting for the watcher for longer than a normal wake-up can take.
     pub fn is_overdue(&mut self) -> bool {
         if key_state(&self.store.snapshot(), self.key).1 == self.seen {
             self.overdue_since = None;

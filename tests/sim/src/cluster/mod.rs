@@ -25,8 +25,8 @@ pub use self::servers::Servers;
 use self::wires::{NetworkConditions, RaftNetwork};
 use crate::disk::FlushLatency;
 use crate::invariants::durability::Durability;
-use crate::invariants::index::IndexOrder;
-use crate::invariants::leader::Leaders;
+use crate::invariants::index::IndexOrderChecker;
+use crate::invariants::leader::SingleLeaderChecker;
 use crate::invariants::prefix::{AppliedPrefixChecker, digest};
 use crate::outside::SimRandom;
 use crate::trace::Trace;
@@ -62,7 +62,7 @@ impl Plan {
     }
 }
 
-/// The timeout for a healed cluster to accept a write. The same timeout then applies for all servers to converge.
+/// The timeout for a healed cluster to accept a write, and also the timeout for all servers to converge afterward.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The state shared by all tasks of a run. Cheap to clone.
@@ -89,13 +89,13 @@ pub struct ClientContext {
 #[derive(Default)]
 pub struct Checks {
     /// The checker that each term has at most one leader.
-    pub leaders: Leaders,
+    pub leaders: SingleLeaderChecker,
     /// The checker that all servers apply the same log prefix.
     pub prefixes: AppliedPrefixChecker,
     /// The checker that acknowledged writes survive.
     pub durability: Durability,
     /// The checker that indexes never decrease on one agent.
-    pub index: IndexOrder,
+    pub index: IndexOrderChecker,
     /// The checker that the histories of keys are linearizable.
     pub histories: Histories,
     /// The pending blocking queries, which must not miss a change.
@@ -171,7 +171,7 @@ pub async fn run(seed: u64, plan: Plan) -> Report {
     (0..2).for_each(|number| drop(clients.spawn(clients::run_ledger_writer(scene.clone(), number))));
     KEYS.iter().for_each(|key| drop(clients.spawn(clients::run_watcher(scene.clone(), key))));
     clients.spawn(clients::run_operator(scene.clone()));
-    clients.spawn(observe(scene.clone()));
+    clients.spawn(monitor_invariants(scene.clone()));
     inject_faults(&scene).await;
     heal(&scene).await;
     while let Some(ended) = clients.join_next().await {
@@ -225,7 +225,7 @@ async fn inject_faults(scene: &ClientContext) {
     let any = || ids[usize::try_from(random.below(ids.len() as u64)).expect("a small number")].clone();
     while Instant::now() < scene.writes_end {
         scene.pause(200, 1_700).await;
-        // Partitions last a second or two.
+        // Heal often enough that a partition lasts about 1 to 2 seconds.
         if random.chance_per_mille(450) {
             wires.heal();
         }
@@ -280,7 +280,7 @@ async fn heal(scene: &ClientContext) {
 }
 
 /// Periodically checks the invariants on all running servers.
-async fn observe(scene: ClientContext) {
+async fn monitor_invariants(scene: ClientContext) {
     while Instant::now() < scene.ends {
         tokio::time::sleep(Duration::from_millis(10)).await;
         for (id, life) in scene.servers.running_servers() {

@@ -82,7 +82,8 @@ impl Servers {
         self.hosts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the errors of servers that failed to start. A crash must leave a readable disk.
+    /// Returns the errors of servers that failed to start. Any such error is a violation, because the disk must stay
+    /// readable after a crash.
     pub fn startup_errors(&self) -> MutexGuard<'_, Vec<String>> {
         self.unreadable.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -194,7 +195,8 @@ impl Servers {
     }
 }
 
-/// Crashes a server whose Raft stops on its own, so that the server restarts as under a supervisor.
+/// Waits for a fatal Raft error and then crashes the server. The simulation can then restart the server, as a
+/// supervisor would.
 async fn crash_when_stopped(servers: Servers, id: String, consensus: Consensus, gone: Arc<CrashSignal>) {
     if let Some(why) = gone.run_until_crashed(consensus.wait_for_fatal_error()).await {
         servers.trace.note(format_args!("{id} stopped: {why}"));

@@ -18,9 +18,9 @@ use crate::trace::Trace;
 
 /// The management token of the hub and of the peer.
 pub(crate) const ROOT_TOKEN: &str = "00000000-0000-4000-8000-100000000001";
-/// The management token of a secondary datacenter's replacement servers. They need their own token because they cannot
-/// reach the hub until the backup is restored.
-pub(crate) const RESCUE_TOKEN: &str = "00000000-0000-4000-8000-100000000002";
+/// The management token of a secondary datacenter's replacement servers. These servers need their own token, because
+/// they cannot reach the hub until the backup is restored.
+pub(crate) const REPLACEMENT_SERVER_TOKEN: &str = "00000000-0000-4000-8000-100000000002";
 pub(crate) const AGENT_TOKEN: &str = "00000000-0000-4000-8000-100000000003";
 pub(crate) const REPLICATION_TOKEN: &str = "00000000-0000-4000-8000-100000000004";
 
@@ -39,8 +39,8 @@ pub(crate) fn uuid(number: u64) -> String {
 #[derive(Clone)]
 pub(crate) struct Api {
     network: Arc<HostNetwork>,
-    /// The trace of these requests. It is separate from the run's trace, because bodies contain keys that do not depend
-    /// on the seed.
+    /// The trace of this client's requests. This trace is separate from the run's trace, because HTTP bodies contain
+    /// cryptographic keys, which do not depend on the seed.
     trace: Trace,
     token: String,
 }
@@ -87,7 +87,8 @@ impl Api {
     }
 }
 
-/// Retries `attempt` until the deadline, and then returns the last error, prefixed with the check's `name`.
+/// Retries `attempt` until it succeeds. If the deadline passes, returns the last error, prefixed with the check's
+/// `name`.
 pub(crate) async fn retry<T, F>(name: &str, deadline: Instant, attempt: impl Fn() -> F) -> Result<T, String>
 where
     F: Future<Output = Result<T, String>>,

@@ -12,7 +12,7 @@ use super::plan::Datacenter::{self, Edge, Hub, Peer, Replica};
 use super::plan::{Node, Plan};
 use super::workload::{READER_TOKEN_NUMBERS, Workload};
 
-/// How long before its issue time a certificate becomes valid, in seconds.
+/// The number of seconds by which the start of a certificate's validity precedes its issue time.
 const CERTIFICATE_BACKDATING_SECONDS: f64 = 3600.0;
 
 pub(super) struct Checks {

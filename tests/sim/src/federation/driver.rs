@@ -18,7 +18,7 @@ use crate::log;
 use crate::outside::SimRandom;
 use crate::trace::Trace;
 
-/// The length of a simulation step while a packet is due, which is also the minimum one-way latency.
+/// The length of a simulation step while a packet is due for delivery. This length is also the minimum one-way latency.
 pub(crate) const STEP_MS: u64 = 10;
 
 /// Creates an empty network, the run's random number generator, and the runtime for the simulated users.
@@ -54,7 +54,7 @@ pub(crate) fn advance<N>(
     Ok(())
 }
 
-/// A simulation in which an operator waits for results.
+/// A simulation that advances step by step while a simulated operator waits for results.
 pub(crate) trait Driver {
     fn ground(&self) -> &SharedEnvironment;
 

@@ -7,7 +7,7 @@ use agent_runtime::env::{Clock, Random};
 use serde_json::json;
 
 use super::Federation;
-use super::api::{RESCUE_TOKEN, ROOT_TOKEN};
+use super::api::{REPLACEMENT_SERVER_TOKEN, ROOT_TOKEN};
 use super::driver::Driver;
 use super::host::{Address, Host};
 use super::plan::{Datacenter, Fault, Node, Scope};
@@ -31,10 +31,10 @@ impl Federation {
             }
             Fault::BootIn1970(scope, time) => {
                 self.cut_power(scope);
-                self.set_clocks(scope, -self.hosts[0].wall.wall_ms().cast_signed())?;
+                self.set_clock_offsets(scope, -self.hosts[0].wall.wall_ms().cast_signed())?;
                 self.boot(scope)?;
                 self.run_for(time)?;
-                self.set_clocks(scope, 0)
+                self.set_clock_offsets(scope, 0)
             }
             Fault::LongOutage => {
                 self.cut_power(Scope::All);
@@ -42,9 +42,9 @@ impl Federation {
                 self.boot(Scope::All)
             }
             Fault::ClockStep(scope, seconds, time) => {
-                self.set_clocks(scope, seconds * 1000)?;
+                self.set_clock_offsets(scope, seconds * 1000)?;
                 self.run_for(time)?;
-                self.set_clocks(scope, 0)
+                self.set_clock_offsets(scope, 0)
             }
             Fault::Partition(scope, time) => {
                 self.partition(Some(scope));
@@ -65,7 +65,7 @@ impl Federation {
         self.apply_to_hosts_in_random_order(scope, |world, position| world.hosts[position].boot(&world.ground))
     }
 
-    fn set_clocks(&mut self, scope: Scope, error_ms: i64) -> Result<(), String> {
+    fn set_clock_offsets(&mut self, scope: Scope, error_ms: i64) -> Result<(), String> {
         self.apply_to_hosts_in_random_order(scope, |world, position| world.hosts[position].wall.set_offset_ms(error_ms))
     }
 
@@ -128,7 +128,11 @@ impl Federation {
             }
             *self.host(node) = new;
         }
-        let token = if matches!(datacenter, Datacenter::Hub | Datacenter::Peer) { ROOT_TOKEN } else { RESCUE_TOKEN };
+        let token = if matches!(datacenter, Datacenter::Hub | Datacenter::Peer) {
+            ROOT_TOKEN
+        } else {
+            REPLACEMENT_SERVER_TOKEN
+        };
         self.host(datacenter.first_server()).config["acl"]["tokens"]["initial_management"] = json!(token);
         self.start(datacenter.first_server())?;
         self.invite_members(datacenter, token).map(|()| token)
@@ -141,8 +145,9 @@ impl Federation {
             world.partition(Some(Scope::Datacenter(datacenter)));
             world.replace_servers(datacenter)
         })?;
-        // The edge's backup has no tokens, so its restore keeps the rescue token.
-        let token = if datacenter == Datacenter::Edge { RESCUE_TOKEN } else { ROOT_TOKEN };
+        // The backup of `Datacenter::Edge` contains no tokens, so `REPLACEMENT_SERVER_TOKEN` stays valid there after
+        // the restore.
+        let token = if datacenter == Datacenter::Edge { REPLACEMENT_SERVER_TOKEN } else { ROOT_TOKEN };
         while self.raft_index(server) <= old_index {
             self.request(server, token, "PUT kv/filler", self.random.u64().to_string())?;
         }

@@ -55,7 +55,7 @@ impl Host {
 impl<N: Address> Host<N> {
     /// Creates a machine with this configuration. The machine is switched off.
     pub fn with_config(node: N, mut config: Value, seed: u64, ground: &SharedEnvironment) -> Self {
-        // A RAM disk makes fsync free.
+        // Prefer a RAM disk, where fsync takes no time.
         let directory = TempDir::new_in("/dev/shm").or_else(|_| TempDir::new()).expect("a temporary directory");
         let random = SimRandom::new(seed);
         config["data_dir"] = json!(directory.path());

@@ -1,4 +1,5 @@
-//! Three federated datacenters and a cluster peer, made of whole agents with ACLs, mTLS and QUIC.
+//! Simulates three federated datacenters and a cluster peer. They consist of complete agents that use ACLs, mTLS and
+//! QUIC.
 //!
 //! A run installs the federation (`setup.rs`). It then injects each fault of its [`Plan`] (`faults.rs`) under a write
 //! load (`workload.rs`), and verifies that the federation recovers (`checks.rs`). It stops at the first failure.
@@ -28,7 +29,7 @@ use crate::agents::hosts::SharedEnvironment;
 use crate::outside::SimRandom;
 use crate::world::Report;
 
-/// The length of a step while no packet is due.
+/// The length of a simulation step while no packet is due for delivery.
 const IDLE_STEP_MS: u64 = 50;
 
 struct Federation {
@@ -92,7 +93,7 @@ impl Federation {
     fn stop_workload(&mut self) {
         if let Some(writer) = self.writer.take() {
             writer.abort();
-            // The join error only reports that the writer was canceled.
+            // Ignore the `JoinError`, which only means that the writer task was canceled.
             let _ = self.users.block_on(writer);
         }
     }

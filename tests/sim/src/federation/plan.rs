@@ -19,7 +19,7 @@ pub enum Datacenter {
     Hub,
     /// A secondary datacenter that replicates ACLs, config entries and keys from the hub.
     Replica,
-    /// A secondary datacenter that resolves tokens at the hub, and replicates keys from the replica.
+    /// A secondary datacenter that resolves tokens at the hub, and replicates keys from the `Replica` datacenter.
     Edge,
     /// A cluster peer of the hub, outside the federation.
     Peer,
@@ -85,7 +85,7 @@ impl Scope {
 pub enum Fault {
     /// Hosts lose power for this long.
     PowerCut(Scope, Duration),
-    /// Hosts lose power and boot in 1970. NTP corrects their clocks after this long.
+    /// Hosts lose power and boot with their clocks set to 1970. NTP corrects the clocks after this long.
     BootIn1970(Scope, Duration),
     /// All hosts are off until every certificate has expired.
     LongOutage,
@@ -99,8 +99,8 @@ pub enum Fault {
     Restore(Datacenter),
     /// All servers of a datacenter are destroyed. New servers restore the backup.
     Rebuild(Datacenter),
-    /// All servers of a datacenter are replaced as in `Rebuild`, but the datacenter has no WAN connectivity until the
-    /// new cluster's Raft index has passed the old cluster's.
+    /// All servers of a datacenter are replaced as in `Rebuild`. The datacenter has no WAN connectivity from before the
+    /// replacement until the new cluster's Raft index exceeds the old cluster's index.
     RebuildOffline(Datacenter),
 }
 
@@ -129,8 +129,8 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Derives a plan from a seed. Odd seeds renew certificates every 30 seconds. Even seeds have the default lifetime,
-    /// so that a routine renewal cannot hide a bad certificate.
+    /// Derives a plan from a seed. With an odd seed, agents renew their certificates every 30 seconds. With an even
+    /// seed, certificates have the default lifetime, so that a routine renewal cannot hide a bad certificate.
     pub fn of(seed: u64) -> Plan {
         let (hub, replica) = [(3, 1), (1, 3), (3, 3)][(seed % 3) as usize];
         let sizes = Datacenter::ALL.into_iter().zip([(hub, 1), (replica, 1), (1, 0), (1, 0)]);
@@ -151,7 +151,8 @@ fn random_fault(random: &SimRandom, nodes: &[Node]) -> Fault {
     let node = random.pick(nodes);
     let (one, datacenter) = (Scope::Node(node), Scope::Datacenter(node.datacenter));
     let scope = random.pick(&[one, one, datacenter, datacenter, Scope::All]);
-    // Durations from the longer range exceed the QUIC idle timeout and the WAN failure detection time.
+    // Pick an upper limit of 15 or 90 seconds, then a duration up to that limit. With the higher limit, a fault can
+    // outlast the QUIC idle timeout and the WAN failure detection time.
     let time = Duration::from_secs(1 + random.below(random.pick(&[15, 90])));
     match random.below(16) {
         0..3 => Fault::PowerCut(scope, time),

@@ -8,7 +8,7 @@ use super::driver::Driver;
 use super::plan::Datacenter::{self, Edge, Hub, Peer, Replica};
 use super::plan::{Node, Scope};
 
-/// Policies by name, each with the secret of its token.
+/// Each policy's name, its rules, and the secret of its token if it has one.
 const POLICIES: [(&str, &str, Option<&str>); 3] = [
     ("agent", r#"node_prefix "" { policy = "write" } service "web" { policy = "write" }"#, Some(AGENT_TOKEN)),
     (
@@ -48,7 +48,7 @@ impl Federation {
         self.establish_peering()
     }
 
-    /// Invites and starts the agents of a datacenter that are not running.
+    /// Invites and starts each agent of a datacenter that is not already running.
     pub(super) fn invite_members(&mut self, datacenter: Datacenter, token: &str) -> Result<(), String> {
         for node in self.nodes(Scope::Datacenter(datacenter)) {
             if self.host(node).life.is_none() {

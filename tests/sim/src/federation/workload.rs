@@ -15,15 +15,16 @@ use crate::outside::SimRandom;
 /// The read-only tokens that are created and deleted. Token `n` has the secret `uuid(n)`.
 pub(super) const READER_TOKEN_NUMBERS: Range<u64> = 100..103;
 
-/// The number of replicated keys. It is large enough that a later write rarely hides a write that was not replicated.
-const KEYS: u64 = 16;
+/// The number of replicated keys. With this many keys, a later write to the same key rarely hides a replication
+/// failure.
+const REPLICATED_KEY_COUNT: u64 = 16;
 
 /// The results that the workload has observed.
 #[derive(Default)]
 pub(super) struct Ledger {
     /// The keys whose writes were acknowledged. Each key is written once.
     pub acknowledged: BTreeSet<(Datacenter, String)>,
-    /// An agent that accepted a write without the permission.
+    /// An agent that accepted a write although the request lacked permission.
     pub unauthorized: Option<Node>,
 }
 
@@ -58,7 +59,7 @@ impl Workload {
     async fn write(self) {
         let Workload { api, random, .. } = &self;
         let (node, target) = (random.pick(&self.nodes), random.pick(&Datacenter::FEDERATED));
-        let (dc, value, key) = (target.name(), random.below(1 << 40), random.below(KEYS));
+        let (dc, value, key) = (target.name(), random.below(1 << 40), random.below(REPLICATED_KEY_COUNT));
         let reader = READER_TOKEN_NUMBERS.start + random.below(READER_TOKEN_NUMBERS.end - READER_TOKEN_NUMBERS.start);
         let (secret, accessor, service) = (uuid(reader), uuid(reader << 8), format!("service{}", key % 3));
         let (request, body) = match random.below(12) {

@@ -5,19 +5,19 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::model::{DEPOT, Device, Node, site_name};
+use super::model::{DEPOT_SITE, Device, Node, site_name};
 use super::{Episode, Fault};
 use crate::federation::api::{Api, ROOT_TOKEN, retry};
 use crate::federation::checks::{check_equal, json_to_plain_string};
 
-/// The time in which a site must reconnect. It covers the 80-second idle timeout, whose timer a keepalive may
-/// restart once, and then a reconnection attempt that may fall back to TCP.
-pub(super) const RECONNECT_TIME: Duration = Duration::from_secs(120);
+/// The time limit for a site to reconnect. It covers the 80-second idle timeout, one restart of the idle timer by a
+/// keepalive, and a reconnection attempt that may fall back to TCP.
+pub(super) const RECONNECT_TIME_LIMIT: Duration = Duration::from_secs(120);
 
 /// Returns the time limit for all sites to reconnect after an episode. The limit is longer after a week-long outage,
 /// because a site that has been offline for a day retries only every 5 minutes.
-pub(super) fn recovery_time(episode: Episode) -> Duration {
-    if matches!(episode.fault, Some(Fault::DownForAWeek(_))) { Duration::from_secs(330) } else { RECONNECT_TIME }
+pub(super) fn recovery_time_limit(episode: Episode) -> Duration {
+    if matches!(episode.fault, Some(Fault::DownForAWeek(_))) { Duration::from_secs(330) } else { RECONNECT_TIME_LIMIT }
 }
 
 pub(super) struct Checks {
@@ -32,7 +32,7 @@ impl Checks {
     /// check.
     pub async fn run(self, limit: Duration) -> Result<(), String> {
         let deadline = Instant::now() + limit;
-        // Check from the hub to the site first, because a request from a site would create a new NAT mapping, which
+        // Check requests from the hub to the site first. A request from the site would create a new NAT mapping, which
         // could hide a failure.
         for device in &self.devices {
             retry("reachability", deadline, || self.check_hub_reaches_device(device)).await?;
@@ -64,10 +64,10 @@ impl Checks {
         let api = self.api.with_token(device.token);
         for node in device.servers.iter().copied() {
             api.send_ok(node, &format!("PUT kv/sites/{}/open?dc=hub", site_name(device.site)), "").await?;
-            if device.site == DEPOT {
+            if device.site == DEPOT_SITE {
                 api.send_ok(node, "GET kv/orders?consistent&dc=hub", "").await?;
-            } else if self.devices.iter().any(|other| other.site == DEPOT) {
-                api.send_ok(node, &format!("GET kv/device?consistent&dc={}", site_name(DEPOT)), "").await?;
+            } else if self.devices.iter().any(|other| other.site == DEPOT_SITE) {
+                api.send_ok(node, &format!("GET kv/device?consistent&dc={}", site_name(DEPOT_SITE)), "").await?;
             }
         }
         Ok(())
@@ -84,7 +84,8 @@ impl Checks {
         )
     }
 
-    /// Returns all keys of a datacenter. Fails if a forbidden write has taken effect, even without an acknowledgment.
+    /// Returns all keys of a datacenter. Fails if a forbidden write has taken effect, even if the write was not
+    /// acknowledged.
     async fn read_and_check_keys(&self, node: Node, token: &str) -> Result<BTreeSet<String>, String> {
         let keys: BTreeSet<_> =
             self.api.with_token(token).list(node, "kv/?keys", "").await?.iter().map(json_to_plain_string).collect();

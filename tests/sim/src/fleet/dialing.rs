@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::json;
 use tokio::time::Instant;
 
-use super::checks::{Checks, RECONNECT_TIME};
+use super::checks::{Checks, RECONNECT_TIME_LIMIT};
 use super::model::{Node, site_name};
 use super::{Fault, Fleet, Outage, Plan, simulate};
 use crate::federation::api::{ROOT_TOKEN, retry};
@@ -15,36 +15,40 @@ use crate::federation::host::Address;
 use crate::world::Report;
 
 /// The time in which a hub announces a new server to its sites.
-const ANNOUNCEMENT_TIME: Duration = Duration::from_secs(10);
+const SERVER_ANNOUNCEMENT_TIME_LIMIT: Duration = Duration::from_secs(10);
 
-/// The time in which a site gives up on QUIC. It covers two connections that time out.
-const FALLBACK_TIME: Duration = Duration::from_secs(180);
+/// The time limit for a site to give up on QUIC. It is long enough for two connections to time out.
+const TCP_FALLBACK_TIME_LIMIT: Duration = Duration::from_secs(180);
 
-/// The time in which the sites of a dead hub server must be connected to another one.
-const FAILOVER_TIME: Duration = Duration::from_secs(45);
+/// The time limit for the sites of a dead hub server to connect to another hub server.
+const FAILOVER_TIME_LIMIT: Duration = Duration::from_secs(45);
 
-/// The time in which the sites of an isolated hub server must be connected to another one. The server disconnects them
-/// after 20 seconds. The rest covers two attempts, but not a wait for a leader.
-const ISOLATION_TIME: Duration = Duration::from_secs(27);
+/// The time limit for sites to move from an isolated hub server to another hub server. The isolated server disconnects
+/// its sites after 20 seconds. The remaining time is enough for two connection attempts, but too short for a site to
+/// wait for a leader.
+const ISOLATION_FAILOVER_TIME_LIMIT: Duration = Duration::from_secs(27);
 
-/// An outage that covers a keepalive and a search for another server, but ends before the idle timeout.
+/// The length of a short outage. The outage ends before the idle timeout, but lasts long enough for a site to send a
+/// keepalive and to search for another server.
 const SHORT_OUTAGE: Duration = Duration::from_secs(45);
 
-/// Cuts the uplink of a site whose hub has three servers, and then the power of the site's hub server.
+/// Cuts the uplink of a site whose hub has three servers. Then cuts the power of the hub server that the site is
+/// connected to.
 pub fn run_hub_server_failure(seed: u64) -> Report {
     let plan = Plan { hub_is_cluster: true, hub_has_names: seed % 2 == 1, ..Plan::default() };
     simulate(seed, plan, Fleet::check_site_leaves_only_a_dead_server)
 }
 
-/// Cuts the hub server that holds all sites off from the other two. Each of the hub's names resolves to all three.
+/// Connects all sites to one of three hub servers, and then isolates that server from the other two. Each of the hub's
+/// DNS names resolves to all three servers.
 pub fn run_hub_server_isolation(seed: u64) -> Report {
     let mut plan = Plan { hub_is_cluster: true, hub_has_names: true, ..Plan::default() };
     plan.sites[1].blocks_udp = true;
     simulate(seed, plan, Fleet::check_sites_leave_an_isolated_server)
 }
 
-/// Grows a hub from one server to three, and destroys the first server. One site stays on, and one is switched off
-/// until that server is gone.
+/// Grows a hub from one server to three, and destroys the first server. One site keeps running, and another site is
+/// switched off until the first server is gone.
 pub fn run_hub_growth(seed: u64) -> Report {
     simulate(seed, Plan::default(), Fleet::check_sites_follow_a_growing_hub)
 }
@@ -57,15 +61,15 @@ pub fn run_quic_firewall(seed: u64, lifetime: Duration) -> Report {
 impl Fleet {
     fn check_site_leaves_only_a_dead_server(&mut self) -> Result<(), String> {
         self.install()?;
-        self.check(RECONNECT_TIME)?;
-        self.run_for(ANNOUNCEMENT_TIME)?;
+        self.check(RECONNECT_TIME_LIMIT)?;
+        self.run_for(SERVER_ANNOUNCEMENT_TIME_LIMIT)?;
         self.check_connection_survives_short_outage()?;
 
         let after = self.read_site(0)?;
         let holder = self.nodes(|node| node.site().is_none() && after["HubServer"] == node.name());
         self.destroy(&holder);
         self.model.lock().hub.retain(|node| !holder.contains(node));
-        self.run_for(FAILOVER_TIME)?;
+        self.run_for(FAILOVER_TIME_LIMIT)?;
         for site in 0..self.plan.sites.len() - 1 {
             let view = self.read_site(site)?;
             if view["Status"] != "online" || view["HubServer"] == after["HubServer"] {
@@ -74,14 +78,15 @@ impl Fleet {
         }
         self.wait_until_hub_reaches_all_sites()?;
 
-        // The loss of a young connection makes the site suspect a firewall, but only for a while.
-        self.run_for(FALLBACK_TIME)?;
+        // After losing a recently opened connection, the site temporarily suspects that a firewall cuts QUIC. Wait for
+        // that suspicion to expire.
+        self.run_for(TCP_FALLBACK_TIME_LIMIT)?;
         self.check_connection_survives_short_outage()
     }
 
     fn check_sites_leave_an_isolated_server(&mut self) -> Result<(), String> {
         self.install()?;
-        self.check(RECONNECT_TIME)?;
+        self.check(RECONNECT_TIME_LIMIT)?;
         // Isolate a follower, so that the other servers need no election.
         let hub = self.hub_servers();
         let follower = hub.iter().copied().find(|node| {
@@ -94,14 +99,15 @@ impl Fleet {
         self.resolve_hub_names_to(&[isolated]);
         self.cut_power(&self.nodes(|node| node.site().is_some()));
         self.boot_stopped_hosts();
-        self.run_for(RECONNECT_TIME)?;
+        self.run_for(RECONNECT_TIME_LIMIT)?;
         self.check_sites_are_connected_to(&[isolated])?;
 
-        // With so many records for the isolated server, a site that picks one at random rarely gets away.
+        // Point most DNS records at the isolated server. If a site picked a record at random, it would then rarely
+        // reach another server.
         self.resolve_hub_names_to(&[vec![isolated; 14], others.clone()].concat());
         self.fault.isolated = Some(isolated);
         self.apply_partitions();
-        self.run_for(ISOLATION_TIME)?;
+        self.run_for(ISOLATION_FAILOVER_TIME_LIMIT)?;
         self.check_sites_are_connected_to(&others)
     }
 
@@ -111,7 +117,7 @@ impl Fleet {
         }
     }
 
-    /// Checks that the first of `servers` lists every site as connected to one of them.
+    /// Checks that `servers[0]` lists every site as connected to one of `servers`.
     fn check_sites_are_connected_to(&mut self, servers: &[Node]) -> Result<(), String> {
         let sites = self.request(servers[0], ROOT_TOKEN, "GET sites", "")?.json();
         let connected = sites.as_array().into_iter().flatten().filter(|view| {
@@ -127,7 +133,7 @@ impl Fleet {
         let before = self.read_site(0)?;
         self.inject(Fault::Down(Outage::Uplink, SHORT_OUTAGE), 0)?;
         self.wait_until_fault_ends()?;
-        self.run_for(FAILOVER_TIME)?;
+        self.run_for(FAILOVER_TIME_LIMIT)?;
         let after = self.read_site(0)?;
         if after["Status"] != "online" || after["Since"] != before["Since"] {
             return Err(format!("failover: a short outage has ended a connection: {before} became {after}"));
@@ -137,7 +143,7 @@ impl Fleet {
 
     fn check_sites_follow_a_growing_hub(&mut self) -> Result<(), String> {
         self.install()?;
-        self.check(RECONNECT_TIME)?;
+        self.check(RECONNECT_TIME_LIMIT)?;
         let first = self.hub_servers()[0];
         for node in [1, 2].map(|number| Node::Hub { subnet: 0, number }) {
             let response = self.request(first, ROOT_TOKEN, "PUT operator/invitation", r#"{"Server": true}"#)?;
@@ -146,8 +152,8 @@ impl Fleet {
             self.model.lock().hub.push(node);
             self.start(host)?;
         }
-        self.check(RECONNECT_TIME)?;
-        self.run_for(ANNOUNCEMENT_TIME)?;
+        self.check(RECONNECT_TIME_LIMIT)?;
+        self.run_for(SERVER_ANNOUNCEMENT_TIME_LIMIT)?;
 
         self.cut_power(&self.nodes(|node| node.site() == Some(0)));
         self.destroy(&[first]);
@@ -162,14 +168,14 @@ impl Fleet {
         self.cut_power(&servers);
         self.ground.net.cut_quic_connections_after(servers[0].ip(), lifetime);
         self.boot_stopped_hosts();
-        let end_us = self.ground.clock.deadline_us(FALLBACK_TIME);
+        let end_us = self.ground.clock.deadline_us(TCP_FALLBACK_TIME_LIMIT);
         while self.read_site(0)?["Transport"] != "tcp" {
             if self.ground.clock.elapsed_us() > end_us {
                 return Err(format!("transport: {} has not tried TCP", site_name(0)));
             }
             self.run_for(Duration::from_secs(1))?;
         }
-        self.check(RECONNECT_TIME)?;
+        self.check(RECONNECT_TIME_LIMIT)?;
         match self.read_site(1)?["Transport"] == "quic" {
             true => Ok(()),
             false => Err(format!("transport: {} has left QUIC without a reason", site_name(1))),
@@ -184,7 +190,7 @@ impl Fleet {
         let devices = self.model.lock().admitted_devices();
         let checks = Checks { api: self.api.clone(), hub: self.hub_servers(), devices };
         self.complete(async move {
-            let deadline = Instant::now() + RECONNECT_TIME;
+            let deadline = Instant::now() + RECONNECT_TIME_LIMIT;
             for device in &checks.devices {
                 retry("reachability", deadline, || checks.check_hub_reaches_device(device)).await?;
             }

@@ -14,10 +14,10 @@ use crate::federation::driver::Driver;
 use crate::federation::host::Address;
 
 /// The time until the hub notices an outage. A hub lists a silent site as offline after 80 seconds, and the hub's first
-/// request restarts that timer once.
+/// request to the silent site restarts that timer once.
 const OUTAGE_DETECTION_TIME: Duration = Duration::from_secs(110);
 
-/// The simulated part of each day of a long outage. It covers an election and a connection attempt.
+/// How much of each day of a long outage is simulated. This is enough time for an election and a connection attempt.
 const SIMULATED_TIME_PER_OUTAGE_DAY: Duration = Duration::from_secs(12);
 
 #[derive(Default)]

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::checks::RECONNECT_TIME;
+use super::checks::RECONNECT_TIME_LIMIT;
 use super::model::{Device, site_name};
 use super::{Fleet, Plan, simulate};
 use crate::federation::api::Api;
@@ -22,14 +22,14 @@ const BYTES_PER_REQUEST: usize = 32 << 10;
 /// background requests.
 const FLOOD_DURATION_TOLERANCE: Duration = Duration::from_secs(2);
 
-/// The longest time for a request of a site that is not throttled.
+/// The maximum latency of a request from a site that is not throttled.
 const LATENCY_MAX: Duration = Duration::from_millis(200);
 
 /// Floods the hub with small reads from one site, and then with large reads from another site.
 pub fn run(seed: u64) -> Report {
     simulate(seed, Plan::default(), |fleet| {
         fleet.install()?;
-        fleet.check(RECONNECT_TIME)?;
+        fleet.check(RECONNECT_TIME_LIMIT)?;
         fleet.step_ms_max = STEP_MS;
         fleet.flood(0, Load { clients: 25, requests_each: 30, value_bytes: 1 })?;
         fleet.flood(1, Load { clients: 5, requests_each: 50, value_bytes: 3 * BYTES_PER_REQUEST })
@@ -45,7 +45,7 @@ struct Load {
 
 impl Load {
     /// Returns the expected duration of this load under the quota. The size of each client's last response adds no
-    /// delay, because a response is charged to the quota after it is sent.
+    /// delay, because the hub charges a response to the quota only after sending that response.
     fn duration(self) -> Duration {
         let for_bytes = u32::try_from(self.value_bytes / BYTES_PER_REQUEST).expect("a small value");
         let requests = self.clients * (self.requests_each + (self.requests_each - 1) * for_bytes);
@@ -61,7 +61,7 @@ impl Fleet {
         self.send_management_request(&format!("PUT kv/sites/{}/value", site_name(2)), "x")?;
         // Wait for the site's token bucket to refill.
         self.run_for(Duration::from_secs(u64::from(QUOTA_BURST_REQUESTS / REQUESTS_PER_SECOND)))?;
-        let (elapsed, slowest) = self.complete(measure(self.api.clone(), flooding, bystander, load))?;
+        let (elapsed, slowest) = self.complete(measure_flood(self.api.clone(), flooding, bystander, load))?;
         self.ground.trace.note(format_args!("{load:?} took {elapsed:?}; another site waited up to {slowest:?}"));
         let expected = load.duration();
         if !(expected..expected + FLOOD_DURATION_TOLERANCE).contains(&elapsed) {
@@ -74,8 +74,14 @@ impl Fleet {
     }
 }
 
-/// Runs the flood. Returns its duration, and the duration of the bystander's slowest request during the flood.
-async fn measure(api: Api, flooding: Device, bystander: Device, load: Load) -> Result<(Duration, Duration), String> {
+/// Runs the flood. Returns the duration of the flood, and the latency of the slowest request that `bystander` sent
+/// meanwhile.
+async fn measure_flood(
+    api: Api,
+    flooding: Device,
+    bystander: Device,
+    load: Load,
+) -> Result<(Duration, Duration), String> {
     let (started, mut clients, mut slowest) = (Instant::now(), JoinSet::new(), Duration::ZERO);
     for _ in 0..load.clients {
         let (api, device) = (api.clone(), flooding.clone());

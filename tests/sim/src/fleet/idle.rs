@@ -23,7 +23,7 @@ pub(super) const OFFLINE_DETECTION_TIMEOUT: Duration = Duration::from_secs(85);
 /// The length of the idle period. Within this time, the hub must persist the offline status of a site.
 const IDLE_PERIOD: Duration = Duration::from_secs(600);
 
-/// The traffic limit of an idle site for one `IDLE_PERIOD`, which corresponds to 20 MB in 30 days.
+/// The traffic limit of an idle site for one `IDLE_PERIOD`. This limit corresponds to 20 MB in 30 days.
 const IDLE_TRAFFIC_BYTES_MAX: usize =
     (20_000_000 * IDLE_PERIOD.as_secs() / (30 * SECONDS_PER_DAY.cast_unsigned())) as usize;
 
@@ -70,7 +70,8 @@ impl Fleet {
     }
 
     /// Checks the traffic and the Raft writes of an idle period. The hub may write one Raft entry for the status of the
-    /// sites, and one for each unsaved report. Devices, including rejected ones, must write nothing.
+    /// sites, and one entry for each site report that it has not yet saved. Devices must write nothing, even if the hub
+    /// has rejected them.
     fn check_budgets(&mut self, online: &[Device]) -> Result<(), String> {
         let net = self.ground.net.clone();
         let bytes = |device: &Device| device.servers.iter().map(|node| net.uplink_bytes(node.ip())).sum::<usize>();

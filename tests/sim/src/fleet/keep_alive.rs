@@ -1,10 +1,11 @@
-//! Scenarios for the probes with which a site finds out when its NAT forgets an idle UDP flow.
+//! Scenarios for NAT probes. A site uses these probes to find out how soon its NAT drops the mapping of an idle UDP
+//! flow.
 
 use std::time::Duration;
 
 use serde_json::json;
 
-use super::checks::RECONNECT_TIME;
+use super::checks::RECONNECT_TIME_LIMIT;
 use super::idle::{OFFLINE_DETECTION_TIMEOUT, TRAFFIC_MEASUREMENT_STEP_MS_MAX};
 use super::model::{Node, site_name};
 use super::{Fleet, Plan, simulate};
@@ -14,7 +15,7 @@ use crate::federation::driver::Driver;
 use crate::federation::host::Address;
 use crate::world::Report;
 
-/// A site's NAT and setting, and the result of the site's adaptation.
+/// A site's NAT behavior and `keep_alive` setting, and the expected result after the site has adapted to the NAT.
 struct Case {
     timeout_s: u64,
     ports: PublicPorts,
@@ -24,7 +25,7 @@ struct Case {
     monthly_megabytes_max: u64,
 }
 
-/// The case of each installed site.
+/// One case for each installed site.
 const CASES: [Case; 3] = [
     Case {
         timeout_s: 20,
@@ -52,26 +53,29 @@ const CASES: [Case; 3] = [
     },
 ];
 
-/// The time for a few probes, some of which other traffic makes inconclusive.
+/// How long the sites have to adapt to their NATs. This time covers several probes, because other traffic makes some
+/// probes inconclusive.
 const ADAPTATION_TIME: Duration = Duration::from_secs(400);
 
-/// Six keepalive intervals.
+/// How long traffic is measured: six keepalive intervals.
 const MEASUREMENT_PERIOD: Duration = Duration::from_secs(330);
 
-/// A silence that is longer than the short NAT timeouts, and shorter than the adapted interval.
-const SILENCE: Duration = Duration::from_secs(45);
+/// How long no requests are sent. This period is longer than the short NAT timeouts, and shorter than the adapted
+/// keepalive interval.
+const NO_REQUESTS_PERIOD: Duration = Duration::from_secs(45);
 
-/// The time for a read from a site that does not have to wait for the next keepalive.
+/// The time limit for reading from the sites. It is short, because a read must not wait for a site's next keepalive.
 const READ_TIME_MAX_US: u64 = 2_000_000;
 
-/// The time after connecting at which a site has sent its first probe, and the hub has not answered yet.
-const PROBE_PENDING_TIME: Duration = Duration::from_secs(6);
+/// This long after connecting, a site has sent its first probe, but the hub has not responded yet.
+const TIME_UNTIL_PROBE_PENDING: Duration = Duration::from_secs(6);
 
-/// Cuts the power of a site whose probe is pending, and checks that the hub lists it as offline in the usual time.
+/// Cuts the power of a site while its probe is pending. Checks that the hub lists the site as offline within the usual
+/// time.
 pub fn run_power_cut_during_probe(seed: u64) -> Report {
     simulate(seed, Plan::default(), |fleet| {
         fleet.install()?;
-        fleet.run_for(PROBE_PENDING_TIME)?;
+        fleet.run_for(TIME_UNTIL_PROBE_PENDING)?;
         let newest = CASES.len() - 1;
         fleet.cut_power(&fleet.nodes(|node| node.site() == Some(newest)));
         fleet.run_for(OFFLINE_DETECTION_TIMEOUT)?;
@@ -79,7 +83,8 @@ pub fn run_power_cut_during_probe(seed: u64) -> Report {
     })
 }
 
-/// Lets sites adapt to their NATs, and checks their traffic and that the hub still reaches them.
+/// Lets the sites adapt to their NATs. Then checks each site's traffic, and checks that the hub still reaches every
+/// site.
 pub fn run_short_nat_timeouts(seed: u64) -> Report {
     simulate(seed, Plan::default(), Fleet::check_sites_adapt_to_their_nats)
 }
@@ -95,18 +100,18 @@ impl Fleet {
             self.ground.net.set_nat_timeout(host.node.ip(), Duration::from_secs(case.timeout_s), case.ports);
         }
         self.boot_stopped_hosts();
-        self.check(RECONNECT_TIME)?;
+        self.check(RECONNECT_TIME_LIMIT)?;
         self.run_for(ADAPTATION_TIME)?;
         self.check_adapted_traffic(&servers)?;
         self.read_from_each_site()?;
-        self.run_for(SILENCE)?;
+        self.run_for(NO_REQUESTS_PERIOD)?;
         match self.read_from_each_site()? {
             0..READ_TIME_MAX_US => Ok(()),
             time_us => Err(format!("keepalive: reading from the silent sites took {time_us} microseconds")),
         }
     }
 
-    /// Checks the traffic of each site's server, and what the hub shows about the site.
+    /// Checks the traffic of each site's server, and the hub's listing of each site.
     fn check_adapted_traffic(&mut self, servers: &[Node]) -> Result<(), String> {
         let before: Vec<_> = servers.iter().map(|node| self.ground.net.uplink_bytes(node.ip())).collect();
         self.step_ms_max = TRAFFIC_MEASUREMENT_STEP_MS_MAX;

@@ -1,4 +1,4 @@
-//! A hub and its sites, made of whole agents. Every site is behind a NAT.
+//! Simulates a hub and its sites with complete agents. Every site is behind a NAT.
 //!
 //! A run installs the fleet (`setup.rs`) and plays the episodes of its [`Plan`]. In an episode, a fault (`faults.rs`)
 //! overlaps with an operator's work (`operator.rs`), while requests (`workload.rs`) are compared with the expected
@@ -27,7 +27,7 @@ use agent_runtime::env::Random;
 use serde_json::Value;
 use tokio::runtime::Runtime;
 
-use self::checks::{Checks, RECONNECT_TIME};
+use self::checks::{Checks, RECONNECT_TIME_LIMIT};
 use self::faults::ActiveFault;
 use self::model::{Node, SharedModel};
 pub use self::plan::{Bug, Change, Episode, Fault, Outage, Plan, Restore, Site, SiteClock};
@@ -75,7 +75,7 @@ fn simulate(seed: u64, plan: Plan, story: impl FnOnce(&mut Fleet) -> Result<(), 
 impl Fleet {
     fn run(&mut self) -> Result<(), String> {
         self.install()?;
-        self.check(RECONNECT_TIME)?;
+        self.check(RECONNECT_TIME_LIMIT)?;
         self.plan.episodes.clone().into_iter().try_for_each(|episode| self.play_episode(episode))?;
         if self.plan.ends_idle { self.run_idle_period() } else { Ok(()) }
     }
@@ -97,7 +97,7 @@ impl Fleet {
         workload.abort();
         // The join error only reports that the workload was canceled.
         let _ = self.users.block_on(workload);
-        self.check(checks::recovery_time(episode))
+        self.check(checks::recovery_time_limit(episode))
     }
 
     fn workload(&self, focus: usize) -> Workload {

@@ -1,4 +1,4 @@
-//! The state of the fleet that the operator expects, and the rules for which device the hub may serve.
+//! The fleet state that the operator expects, and the rules that decide which devices the hub may serve.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -12,7 +12,7 @@ const NAME_CONFLICT_WINDOW_US: u64 = 10_000_000;
 const NAME_CONFLICT_DURATION_US_MAX: u64 = 30_000_000;
 
 /// The site that other sites may query.
-pub(super) const DEPOT: usize = 0;
+pub(super) const DEPOT_SITE: usize = 0;
 
 pub(super) fn site_name(site: usize) -> String {
     format!("shop-{site}")
@@ -61,8 +61,8 @@ pub(super) enum AdmissionStatus {
     },
 }
 
-/// A device: the servers that share one site CA, or a copy of those servers. The key `device` in the device's KV store
-/// holds `id`.
+/// A device: the servers that share one site CA, or a copy of those servers. Each device stores its `id` in its own KV
+/// store, under the key `device`.
 #[derive(Clone)]
 pub(super) struct Device {
     /// The index in [`Model::devices`].

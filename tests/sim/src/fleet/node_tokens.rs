@@ -1,5 +1,6 @@
-//! A secured site whose agents have no configured tokens. Its till gets node tokens with its certificate, and must keep,
-//! replace or lose them as the site and the hub change.
+//! A scenario with a secured site whose agents have no configured tokens. The site's till (a client agent) receives
+//! node tokens along with its certificate. The till must keep, replace or lose those tokens as the site and the hub
+//! change.
 
 use std::time::Duration;
 
@@ -59,9 +60,9 @@ impl Fleet {
         require(replaced.secrets().all(|new| issued.secrets().all(|old| old != new)), "a deleted secret returned")?;
 
         self.run_for(SETTLE_TIME)?;
-        let index = self.site_index();
+        let index = self.site_raft_index();
         self.run_for(SETTLE_TIME)?;
-        require(self.site_index() == index, "an idle site writes")?;
+        require(self.site_raft_index() == index, "an idle site writes")?;
 
         self.cut_power(&[TILL]);
         let prefix = Item { kind: ItemKind::Prefix, name: "config/".to_owned(), content: BlobRef::of(&[]) };
@@ -137,7 +138,7 @@ impl Fleet {
         store.expect("the server runs").read(|state| NodeTokens::of(state, &TILL.name()))
     }
 
-    fn site_index(&self) -> Option<u64> {
+    fn site_raft_index(&self) -> Option<u64> {
         Some(self.host(SERVER).life.as_ref()?.store()?.read(|state| state.index))
     }
 }

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::checks::recovery_time;
-use super::model::{AdmissionStatus, DEPOT, Device, site_name};
+use super::checks::recovery_time_limit;
+use super::model::{AdmissionStatus, DEPOT_SITE, Device, site_name};
 use super::{Bug, Change, Episode, Fault, Fleet, Outage, Restore};
 use crate::client::Response;
 use crate::federation::api::{RECOVERY_TIMEOUT, retry};
@@ -27,7 +27,7 @@ pub(super) struct Backup {
 }
 
 /// How long a device may still be served after its removal or replacement was acknowledged.
-fn revocation_time(episode: Episode) -> Duration {
+fn revocation_grace_period(episode: Episode) -> Duration {
     Duration::from_secs(if matches!(episode.fault, Some(Fault::Down(Outage::HolderLan, _))) { 25 } else { 2 })
 }
 
@@ -61,7 +61,7 @@ impl Fleet {
         let Some(change) = episode.change else { return Ok(()) };
         let current = self.device_at(episode.site).ok_or("plan: the site has no device");
         match change {
-            Change::Remove => return self.remove(episode),
+            Change::Remove => return self.remove_site(episode),
             Change::CloneDisk => return self.run_cloned_device(&current?, episode),
             Change::ReplaceDisk => self.destroy(&current?.servers),
             Change::Install => {}
@@ -74,7 +74,7 @@ impl Fleet {
     pub(super) fn admit(&mut self, device: &Device, episode: Episode) -> Result<(), String> {
         let is_device = |view: &Value| device.servers.iter().any(|node| view["Node"] == node.name());
         let name = site_name(device.site);
-        let deadline_us = self.ground.clock.deadline_us(RECOVERY_TIMEOUT + recovery_time(episode));
+        let deadline_us = self.ground.clock.deadline_us(RECOVERY_TIMEOUT + recovery_time_limit(episode));
         loop {
             let view = self.read_site(device.site)?;
             if is_device(&view["Device"]) {
@@ -90,7 +90,8 @@ impl Fleet {
                     format!("PUT sites/{action}/{name}?fingerprint={}", json_to_plain_string(&pending["Fingerprint"]));
                 let (api, server) = (self.api.clone(), self.random.pick(&self.hub_servers()));
                 self.model.lock().devices[device.id].standing = AdmissionStatus::Admitted;
-                // The request is not idempotent, so the operator reads the site again after a failure.
+                // Do not simply retry the request, because it is not idempotent. After a failure, the loop reads the
+                // site's entry again.
                 if self.complete(async move { Ok(api.send_ok(server, &request, "").await.is_ok()) })? {
                     break;
                 }
@@ -99,27 +100,28 @@ impl Fleet {
         if self.model.lock().devices[device.id].standing == AdmissionStatus::Unapproved {
             return Err(format!("admission: device {} was registered without approval", device.id));
         }
-        if self.expect_revoked(episode, |other| other.site == device.site && other.id != device.id) {
-            // A replacement device keeps the site's labels.
-            return self.run_for(revocation_time(episode) + REVOCATION_CHECK_DURATION);
+        if self.mark_devices_revoked(episode, |other| other.site == device.site && other.id != device.id) {
+            // This device replaces another device and inherits the site's labels, so skip the labeling below.
+            return self.run_for(revocation_grace_period(episode) + REVOCATION_CHECK_DURATION);
         }
-        let labels = json!({ "role": if device.site == DEPOT { "depot" } else { "shop" } });
+        let labels = json!({ "role": if device.site == DEPOT_SITE { "depot" } else { "shop" } });
         self.send_management_request(&format!("PUT sites/labels/{name}"), labels.to_string()).map(drop)
     }
 
-    fn remove(&mut self, episode: Episode) -> Result<(), String> {
+    fn remove_site(&mut self, episode: Episode) -> Result<(), String> {
         if self.plan.bug == Some(Bug::LateRemoval) {
-            self.expect_revoked(episode, |device| device.site == episode.site);
+            self.mark_devices_revoked(episode, |device| device.site == episode.site);
             self.run_for(Duration::from_secs(10))?;
         }
         self.send_management_request(&format!("DELETE site/{}", site_name(episode.site)), "")?;
-        self.expect_revoked(episode, |device| device.site == episode.site);
-        self.run_for(revocation_time(episode) + REVOCATION_CHECK_DURATION)
+        self.mark_devices_revoked(episode, |device| device.site == episode.site);
+        self.run_for(revocation_grace_period(episode) + REVOCATION_CHECK_DURATION)
     }
 
-    /// Starts the revocation deadline for the selected devices. Returns whether any selected device had been admitted.
-    fn expect_revoked(&self, episode: Episode, is_selected: impl Fn(&Device) -> bool) -> bool {
-        let (deadline_us, mut found) = (self.ground.clock.deadline_us(revocation_time(episode)), false);
+    /// Marks the selected devices as revoked in the model, and sets the deadline by which the hub must stop serving
+    /// them. Only admitted devices are affected. Returns whether any device was marked.
+    fn mark_devices_revoked(&self, episode: Episode, is_selected: impl Fn(&Device) -> bool) -> bool {
+        let (deadline_us, mut found) = (self.ground.clock.deadline_us(revocation_grace_period(episode)), false);
         for device in &mut self.model.lock().devices {
             if device.standing == AdmissionStatus::Admitted && is_selected(device) {
                 self.ground.trace.note(format_args!("device {} is revoked", device.id));
@@ -155,15 +157,15 @@ impl Fleet {
         let current = self.device_at(episode.site);
         self.fault.isolated = None;
         self.install_hub()?;
-        // The new servers know only the backup, so devices that were admitted at backup time count as admitted again
-        // until the operator repeats the change.
+        // The new servers have only the state in the backup. Devices that were admitted at backup time therefore count
+        // as admitted again, until the operator repeats the episode's change.
         backup
             .admitted
             .iter()
             .for_each(|device| self.model.lock().devices[device.id].standing = AdmissionStatus::Admitted);
         self.send_management_request("PUT snapshot", backup.snapshot)?;
         match (episode.change, current) {
-            (Some(Change::Remove), _) => self.remove(episode),
+            (Some(Change::Remove), _) => self.remove_site(episode),
             (Some(Change::Install | Change::ReplaceDisk), Some(device)) => self.admit(&device, episode),
             _ => Ok(()),
         }

@@ -66,9 +66,9 @@ pub enum Fault {
     Rebind,
     /// The site gets a new NAT, which blocks UDP if the old NAT allowed UDP, and vice versa.
     ToggleUdp,
-    /// The site's clock steps, and is not corrected.
+    /// The site's clock jumps, and is not corrected.
     StepClock(SiteClock),
-    /// The site's clock steps during a reboot, and is not corrected.
+    /// The site's clock jumps during a reboot, and is not corrected.
     RebootWithClock(SiteClock),
 }
 
@@ -103,7 +103,7 @@ pub struct Episode {
     pub fault: Option<Fault>,
     /// The operator's change, which starts within a few seconds of the fault.
     pub change: Option<Change>,
-    /// The restore, which follows the change. The backup is older than the episode.
+    /// The restore of a hub backup, which happens after the change. The backup is taken before the episode.
     pub restore: Option<Restore>,
 }
 
@@ -153,8 +153,8 @@ impl Plan {
         let mut plan = Plan { hub_is_cluster, hub_has_acls, hub_has_names, sites, ..Plan::default() };
         let mut vacant = BTreeSet::from([sites.len() - 1]);
         plan.episodes = (0..EPISODES).map(|_| plan.random_episode(&random, &mut vacant)).collect();
-        // Most plans with a cluster skip the idle period, because simulating its heartbeats costs more than all
-        // episodes.
+        // Most plans with a multi-server cluster skip the idle period, because simulating the cluster's heartbeats for
+        // that long costs more than simulating all episodes.
         plan.ends_idle = !(hub_is_cluster || sites.iter().any(|site| site.is_cluster)) || random.chance_per_mille(200);
         plan
     }
@@ -167,7 +167,7 @@ impl Plan {
             0 => Some(Change::Install),
             1 => Some(Change::ReplaceDisk),
             2..4 if !self.sites[site].is_cluster => Some(Change::CloneDisk),
-            // The final idle period needs two sites.
+            // Limit the removals, because the final idle period needs two sites.
             4..7 if vacant.len() < 2 && vacant.insert(site) => Some(Change::Remove),
             _ => None,
         };
@@ -177,7 +177,7 @@ impl Plan {
 
     fn random_fault(&self, random: &SimRandom) -> Fault {
         use Outage::{Holder, HolderLan, Hub, SiblingLan, Site, SiteLeader, Uplink};
-        // Durations from the longer range exceed the idle timeout of a site's connection.
+        // With the higher limit of 120 seconds, a fault can outlast the idle timeout of a site's connection.
         let time = Duration::from_secs(5 + random.below(random.pick(&[30, 120])));
         match random.below(if self.hub_is_cluster { 20 } else { 14 }) {
             0..4 => Fault::Down(random.pick(&[Uplink, Uplink, Site, SiteLeader, Hub, Hub]), time),

@@ -20,14 +20,15 @@ const SERVICES: usize = 40;
 /// How long the flapping check keeps each status. This interval is not a divisor of the longest report interval.
 const FLAP_INTERVAL: Duration = Duration::from_secs(7);
 
-/// The time in which the report interval reaches its maximum. Traffic is then counted for `MEASUREMENT_PERIOD`.
+/// The time until the report interval has reached its maximum. After this time, traffic is counted for
+/// `MEASUREMENT_PERIOD`.
 const WARM_UP: Duration = Duration::from_secs(600);
 const MEASUREMENT_PERIOD: Duration = Duration::from_secs(1200);
 
 /// The timeout for each wait. It allows for an election, a reconnection and the longest backoff of a report.
 const TIMEOUT: Duration = Duration::from_secs(400);
 
-/// Measures the monthly traffic of an idle site and of a site with a flapping check. The trace has the figures.
+/// Measures the monthly traffic of an idle site and of a site with a flapping check. Writes the results to the trace.
 pub fn measure_report_traffic(seed: u64) -> Report {
     simulate(seed, Plan::default(), Fleet::measure_traffic)
 }
@@ -52,7 +53,8 @@ impl Fleet {
         self.request(device.servers[0], device.token, "PUT catalog/register", body.to_string()).map(drop)
     }
 
-    /// Waits until every hub server shows a site with these values, given by JSON pointers.
+    /// Waits until every hub server shows the `expected` values for a site. Each value is paired with a JSON pointer
+    /// into the hub's response.
     fn wait_for_site_values(&mut self, site: usize, expected: &[(&str, Value)]) -> Result<(), String> {
         let end_us = self.ground.clock.deadline_us(TIMEOUT);
         for node in self.hub_servers() {
@@ -124,7 +126,7 @@ impl Fleet {
         for site in 0..3 {
             self.wait_for_site_values(site, &[("/Health", json!("passing")), ("/Report/Converged", json!(true))])?;
         }
-        // The first reports are saved by now, so the next reports must replace them.
+        // Give the hub time to save the first reports, so that the next reports must replace saved reports.
         self.run_for(Duration::from_secs(30))?;
         for site in 0..3 {
             self.set_service(&self.device(site)?, "till", "critical")?;

@@ -1,8 +1,8 @@
 //! A staged rollout during which the hub's leader or a site loses power.
 //!
 //! Faults are triggered by the rollout's own writes, so that the seeds cover each step of the rollout. After every
-//! simulation step, `rollout/ledger.rs` compares the revisions that the sites have applied with the gates that must
-//! have passed.
+//! simulation step, `rollout/ledger.rs` records which revision each site has applied, and checks those records against
+//! the rollout's stage gates.
 
 mod ledger;
 pub mod release;
@@ -18,7 +18,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::json;
 
 use self::ledger::{Ledger, NEW_REVISION, OLD_REVISION};
-use super::checks::RECONNECT_TIME;
+use super::checks::RECONNECT_TIME_LIMIT;
 use super::model::{Node, site_name};
 use super::{Fleet, Plan, Site};
 use crate::federation::driver::Driver;
@@ -34,7 +34,7 @@ const STAGE_WAIT: Duration = Duration::from_secs(4);
 const ROLLOUT_RAFT_WRITES: u64 = 16;
 
 /// The time limit for a rollout. It allows for twice the time that a rollout waits for a silent site.
-const DURATION_MAX: Duration = Duration::from_secs(400);
+const ROLLOUT_DURATION_MAX: Duration = Duration::from_secs(400);
 
 /// The target of a power cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,7 +71,7 @@ pub struct RolloutPlan {
     pub has_offline_site: bool,
     /// The faults.
     pub cuts: Vec<PowerCut>,
-    /// A planted bug: the hub waits less than the checks require.
+    /// A planted bug: the hub waits less time at each stage than the simulator's checks require.
     pub waits_too_little: bool,
 }
 
@@ -115,7 +115,7 @@ pub fn run(seed: u64, plan: &RolloutPlan) -> Report {
     super::simulate(seed, topology, |fleet| fleet.roll_out(plan))
 }
 
-/// A power cut that has been triggered.
+/// A scheduled step of a power cut that has been triggered: either the cut itself or the subsequent boot.
 enum PendingPowerEvent {
     Cut(PowerCut),
     Boot(Vec<Node>),
@@ -175,7 +175,7 @@ impl Fleet {
 
     /// Waits until every site runs this revision, and the hub lists every site with that revision.
     fn wait_until_all_sites_run(&mut self, revision: RevisionId, ledger: &mut Ledger) -> Result<(), String> {
-        let deadline_us = self.ground.clock.deadline_us(RECONNECT_TIME + RECONNECT_TIME);
+        let deadline_us = self.ground.clock.deadline_us(RECONNECT_TIME_LIMIT + RECONNECT_TIME_LIMIT);
         while !ledger.all_sites_have_applied(revision) {
             if self.ground.clock.elapsed_us() > deadline_us {
                 return Err(format!("delivery: not all sites run revision {revision}: {ledger:?}"));
@@ -188,7 +188,7 @@ impl Fleet {
     }
 
     fn wait_for_listed_site_count(&mut self, query: &str, count: usize) -> Result<(), String> {
-        let deadline_us = self.ground.clock.deadline_us(RECONNECT_TIME + RECONNECT_TIME);
+        let deadline_us = self.ground.clock.deadline_us(RECONNECT_TIME_LIMIT + RECONNECT_TIME_LIMIT);
         loop {
             let sites = self.send_management_request(query, "")?.json();
             if sites.as_array().is_some_and(|sites| sites.len() == count) {
@@ -203,7 +203,7 @@ impl Fleet {
 
     fn run_until_rollout_ends(&mut self, plan: &RolloutPlan, ledger: &mut Ledger) -> Result<(), String> {
         let (deadline_us, mut armed, mut due) =
-            (self.ground.clock.deadline_us(DURATION_MAX), plan.cuts.clone(), Vec::new());
+            (self.ground.clock.deadline_us(ROLLOUT_DURATION_MAX), plan.cuts.clone(), Vec::new());
         loop {
             ledger.observe(self)?;
             let now_us = self.ground.clock.elapsed_us();

@@ -56,7 +56,8 @@ impl Fleet {
         self.start_cluster(&servers, ROOT_TOKEN)
     }
 
-    /// Starts a device from the shared disk image. Every device except the first with a given site name needs approval.
+    /// Starts a device from the shared disk image. Only the first device with a given site name is admitted without
+    /// approval.
     pub(super) fn install_device(&mut self, site: usize) -> Result<Device, String> {
         let is_first = self.model.lock().devices.iter().all(|device| device.site != site);
         let device =
@@ -93,7 +94,7 @@ impl Fleet {
         self.ground.trace.note(format_args!("device {id}: {conditions:?}"));
         let servers =
             server_numbers(conditions.is_cluster).map(|number| Node::Site { site, device: id, number }).collect();
-        // A site without ACLs sends the hub's management token, to verify that this gives the site no extra
+        // A site without ACLs sends the hub's management token, to verify that this token gives the site no extra
         // permissions.
         let token = if conditions.has_acls { SITE_TOKEN } else { ROOT_TOKEN };
         let device = Device { id, site, servers, token, standing, is_destroyed: false, acknowledged: [].into() };
@@ -140,7 +141,7 @@ impl Fleet {
             "advertise_addr_wan": node.ip(),
             "client_addr": "0.0.0.0",
             "ports": { "dns": -1 },
-            // Heartbeats and probes take most of a cluster's CPU time.
+            // Use long intervals, because heartbeats and probes take most of a simulated cluster's CPU time.
             "performance": { "raft_multiplier": 10 },
             "gossip_lan": { "probe_interval": "3s", "gossip_interval": "500ms" },
         });

@@ -1,7 +1,9 @@
-//! Rollouts that could strand a site: bad revisions, absent tills, outages, restores, relabeling and windows.
+//! Rollouts that could strand a site: bad revisions, absent tills, outages, restores, relabeling and maintenance
+//! windows.
 //!
-//! Each shop has a server and a till. The simulator plays the effects of a bad revision: it watches which version of a
-//! service each agent has registered, and cuts the uplink or crashes the agent for as long as that version runs.
+//! Each site is a shop with a server and a till (a client agent). The simulator produces the effects of a bad revision.
+//! It watches which version of a service each agent has registered, and cuts the uplink or crashes the agent for as
+//! long as a bad version runs.
 //!
 //! ```text
 //! plan.rs      the episodes of a seed, and the planted bugs
@@ -25,10 +27,11 @@ use tokio::runtime::Runtime;
 use self::content::EXTRA_FILE_NAME;
 use self::ledger::Ledger;
 pub use self::plan::{
-    Absence, Bug, Change, ClockStep, Closure, Departure, Episode, Flaw, Outage, OutageKind, Stages, StrandingPlan,
+    Bug, Change, ClockStep, Episode, Flaw, Outage, OutageKind, Stages, StrandingPlan, TillDowntime, TillShutdown,
+    WindowClosure,
 };
 use self::shops::Shops;
-use super::checks::RECONNECT_TIME;
+use super::checks::RECONNECT_TIME_LIMIT;
 use super::{Fleet, Plan, Site};
 use crate::agents::hosts::SharedEnvironment;
 use crate::federation::driver::Driver;
@@ -39,10 +42,10 @@ const SITES: usize = 3;
 /// The wait time of each stage. It is long enough for a crashing agent to give up on a revision.
 const STAGE_WAIT: Duration = Duration::from_secs(30);
 
-/// How long a site waits before it reverts a revision that had no stages.
+/// How long a site waits before it reverts a revision that was rolled out without stages.
 const REVERT_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
-/// The time limit for each result.
+/// The time limit for each condition that the simulation waits for.
 const WAIT_MAX: Duration = Duration::from_secs(20 * 60);
 
 struct Run<'a> {
@@ -94,8 +97,9 @@ impl Run<'_> {
             Change::Restore(restore) => self.restore_older_backup(restore, episode.outage)?,
         }
         if let Some(outage) = episode.outage.filter(|outage| outage.length > REVERT_TIMEOUT) {
-            // A site that blames the revision for the outage needs all of `WAIT_MAX` once it reaches the hub again.
-            self.run_for(outage.delay + outage.length + RECONNECT_TIME)?;
+            // Wait for the outage to end before starting the `WAIT_MAX` timeout. If a site blames the revision for the
+            // outage, the site needs all of `WAIT_MAX` to settle after it has reconnected to the hub.
+            self.run_for(outage.delay + outage.length + RECONNECT_TIME_LIMIT)?;
         }
         self.wait_until_settled()?;
         if episode.closure.is_some() {
@@ -108,7 +112,8 @@ impl Run<'_> {
         self.fleet.ground.clock.elapsed_us()
     }
 
-    /// Runs until `check` succeeds, which it tries once a second. After [`WAIT_MAX`], returns its last error.
+    /// Runs the simulation until `check` succeeds, calling `check` once a second. Returns the last error from `check`
+    /// after [`WAIT_MAX`].
     fn wait_for<T>(&mut self, check: impl Fn(&mut Self) -> Result<T, String>) -> Result<T, String> {
         let deadline_us = self.fleet.ground.clock.deadline_us(WAIT_MAX);
         loop {
@@ -119,7 +124,7 @@ impl Run<'_> {
         }
     }
 
-    /// Checks that all faults have ended, every node runs the stable revision, and the hub says so.
+    /// Checks that all faults have ended, that every node runs the stable revision, and that the hub's listing agrees.
     fn check_settled(&mut self) -> Result<(), String> {
         let stable = self.rollout_head().ok_or("convergence: the hub has no leader")?.stable;
         self.check_faults_have_ended()?;

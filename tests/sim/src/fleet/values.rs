@@ -1,4 +1,5 @@
-//! Two scenarios for the values of checks: their traffic, and their way to the hub through failures.
+//! Two scenarios for the values that health checks measure: the traffic that the values cause, and their delivery to
+//! the hub during failures.
 
 use std::time::Duration;
 
@@ -12,30 +13,33 @@ use serde_json::{Value, json};
 use super::idle::TRAFFIC_MEASUREMENT_STEP_MS_MAX;
 use super::model::{Node, site_name};
 use super::{Fault, Fleet, Outage, Plan, Site, SiteClock, simulate};
-use crate::agents::hosts::{MEASURING_CHECK, METRICS_PER_CHECK};
+use crate::agents::hosts::{CHECK_ID_WITH_METRICS, METRICS_PER_CHECK};
 use crate::federation::SECONDS_PER_DAY;
 use crate::federation::api::ROOT_TOKEN;
 use crate::federation::driver::Driver;
 use crate::federation::host::Address;
 use crate::world::Report;
 
-/// The time in which the traffic of a revision ends, including the connection that confirms it.
+/// The time until a new revision stops causing traffic. This includes the connection that confirms the revision.
 const WARM_UP: Duration = Duration::from_secs(1000);
 
-/// A multiple of the interval of values and of both keepalive intervals.
+/// How long traffic is measured. This is a common multiple of three intervals: the reporting interval for values, and
+/// the two keepalive intervals.
 const MEASUREMENT_PERIOD: Duration = Duration::from_secs(3300);
 
-/// The limits on the added traffic in megabytes per month. Over TCP, a batch needs more and larger packets.
+/// The limits on the traffic that reporting values adds, in megabytes per month. The TCP limit is higher, because a
+/// batch of values needs more and larger packets over TCP.
 const QUIC_MEGABYTES_MAX: f64 = 3.0;
 const TCP_MEGABYTES_MAX: f64 = 5.0;
 
-/// The interval of values in the scenario with failures, in seconds.
+/// The reporting interval for values in the failure scenario, in seconds.
 const SHORT_INTERVAL_S: u32 = 10;
 
 /// The timeout for each wait. It allows for an election and a reconnection.
 const TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Measures what ten values every five minutes add to a site's traffic over QUIC and over TCP. The trace has the figures.
+/// Measures how much traffic a site adds by reporting ten values every five minutes, over QUIC and over TCP. Writes the
+/// results to the trace.
 pub fn measure_value_traffic(seed: u64) -> Report {
     let mut plan = Plan::default();
     plan.sites[1].blocks_udp = true;
@@ -54,11 +58,13 @@ fn to_json(value: Value) -> Vec<u8> {
 }
 
 impl Fleet {
-    /// Gives every node the measuring check, and selects its values if there is an interval.
-    fn select_values(&mut self, interval_seconds: Option<u32>, base: u64) -> Result<(), String> {
-        let body = json!({ "id": MEASURING_CHECK, "name": MEASURING_CHECK, "ttl": "24h", "status": "passing" });
+    /// Registers `CHECK_ID_WITH_METRICS` on every node. If `interval_seconds` is set, also selects the check's values
+    /// for reporting at that interval.
+    fn configure_value_reporting(&mut self, interval_seconds: Option<u32>, base: u64) -> Result<(), String> {
+        let body =
+            json!({ "id": CHECK_ID_WITH_METRICS, "name": CHECK_ID_WITH_METRICS, "ttl": "24h", "status": "passing" });
         let check = to_json(json!(Definition { body, ..Definition::default() }));
-        let mut contents = vec![(ItemKind::Check, MEASURING_CHECK.to_owned(), check)];
+        let mut contents = vec![(ItemKind::Check, CHECK_ID_WITH_METRICS.to_owned(), check)];
         if let Some(interval_seconds) = interval_seconds {
             let rule = ValueRule { interval_seconds, ..ValueRule::default() };
             contents.push((ItemKind::Prefix, KEY_PREFIX.to_owned(), Vec::new()));
@@ -104,7 +110,8 @@ impl Fleet {
         Ok(())
     }
 
-    /// Checks that each hub server has a value for each interval of the last `span_s` seconds, in every series of a site.
+    /// Checks that each hub server has a value for each interval of the last `span_s` seconds, in every series of a
+    /// site.
     fn check_history_has_no_gaps(&mut self, site: usize, span_s: u64) -> Result<(), String> {
         for server in self.hub_servers() {
             let view = self.request(server, ROOT_TOKEN, &format!("GET sites/values/{}", site_name(site)), "")?.json();
@@ -135,10 +142,10 @@ impl Fleet {
         self.install()?;
         self.cut_power(&self.nodes(|node| node.site() == Some(2)));
         self.step_ms_max = TRAFFIC_MEASUREMENT_STEP_MS_MAX;
-        self.select_values(None, 0)?;
+        self.configure_value_reporting(None, 0)?;
         let idle = self.measure_monthly_traffic()?;
         self.wait_for_nodes_with_values(0, 0)?;
-        self.select_values(Some(300), 1)?;
+        self.configure_value_reporting(Some(300), 1)?;
         let busy = self.measure_monthly_traffic()?;
         [0, 1].into_iter().try_for_each(|site| self.wait_for_nodes_with_values(site, 1))?;
         let [quic, tcp] = [0, 1].map(|site| busy[site] - idle[site]);
@@ -149,7 +156,7 @@ impl Fleet {
 
     fn check_values_survive_failures(&mut self) -> Result<(), String> {
         self.install()?;
-        self.select_values(Some(SHORT_INTERVAL_S), 0)?;
+        self.configure_value_reporting(Some(SHORT_INTERVAL_S), 0)?;
         [(0, 3), (1, 1), (2, 1)]
             .into_iter()
             .try_for_each(|(site, nodes)| self.wait_for_nodes_with_values(site, nodes))?;

@@ -1,4 +1,5 @@
-//! The requests that run during an episode, both allowed and forbidden. Revoked and pending devices take part.
+//! The allowed and forbidden requests that run during an episode. The workload also includes revoked and pending
+//! devices.
 
 use std::time::Duration;
 
@@ -7,7 +8,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
-use super::model::{DEPOT, Device, Node, SharedModel, site_name};
+use super::model::{DEPOT_SITE, Device, Node, SharedModel, site_name};
 use crate::agents::clock::Clock;
 use crate::federation::api::Api;
 use crate::federation::host::Address;
@@ -25,9 +26,9 @@ pub(super) struct Workload {
     pub focus: usize,
 }
 
-/// Returns requests that no site policy allows this site to make.
+/// Returns requests that this site must not make, because no site policy allows them.
 fn forbidden_requests(site: usize) -> Vec<String> {
-    let (sibling, depot) = (site_name(if site == 1 { 2 } else { 1 }), site_name(DEPOT));
+    let (sibling, depot) = (site_name(if site == 1 { 2 } else { 1 }), site_name(DEPOT_SITE));
     let mut requests = vec![
         format!("PUT kv/sites/{sibling}/forbidden?dc=hub"),
         format!("GET kv/sites/{sibling}/open?dc=hub&stale"),
@@ -37,7 +38,7 @@ fn forbidden_requests(site: usize) -> Vec<String> {
         "GET snapshot?dc=hub&stale".to_owned(),
         "GET sites?dc=hub&stale".to_owned(),
     ];
-    if site != DEPOT {
+    if site != DEPOT_SITE {
         requests.extend(["GET kv/orders?dc=hub&stale".to_owned(), format!("PUT kv/device/forbidden?dc={depot}")]);
     }
     requests
@@ -82,9 +83,10 @@ impl Workload {
                 let requests = forbidden_requests(device.site);
                 return self.expect_forbidden(server, device.token, &requests[unique as usize % requests.len()]).await;
             }
-            6 if device.site != DEPOT => format!("GET kv/device/{unique}?dc={}", site_name(DEPOT)),
+            6 if device.site != DEPOT_SITE => format!("GET kv/device/{unique}?dc={}", site_name(DEPOT_SITE)),
             6..8 => format!("PUT kv/sites/{name}/open?dc=hub"),
-            // A hub server needs no leader for a stale read, and the site has no cached response for a new key.
+            // Use a stale read, which the hub server can serve without a leader. Use a new key, for which the site has
+            // no cached response.
             _ => format!("GET kv/sites/{name}/{unique}?dc=hub&stale"),
         };
         if self.is_served(server, device.token, &request).await {

@@ -1,8 +1,8 @@
 //! A discrete-event simulation of a large gossip pool.
 //!
-//! There is no runtime and there are no tasks. One event queue, ordered by virtual time, steps
-//! `agent_gossip::Gossip`. [`weather`] models the network and slow hosts, and [`world`] delivers the messages.
-//! The same seed gives the same digest.
+//! The simulation uses no async runtime and no tasks. A single event queue, ordered by virtual time, drives
+//! `agent_gossip::Gossip`. [`weather`] models the network and slow hosts, and [`world`] delivers the messages. The same
+//! seed gives the same digest.
 
 pub mod weather;
 pub mod world;

@@ -67,7 +67,8 @@ impl NetworkConditions {
     pub fn retransmission_delay(&mut self, connects: bool) -> Duration {
         const SYN_RETRANSMIT_TIMEOUT: Duration = Duration::from_secs(1);
         const DATA_RETRANSMIT_TIMEOUT: Duration = Duration::from_millis(200);
-        // The handshake needs a round trip. Data does not wait for its acknowledgment.
+        // The handshake needs a round trip, so 2 packets must arrive. Data needs only 1 packet, because its delivery
+        // does not wait for the acknowledgment.
         let opened = if connects { self.backoff_until_delivered(SYN_RETRANSMIT_TIMEOUT, 2) } else { Duration::ZERO };
         opened + self.backoff_until_delivered(DATA_RETRANSMIT_TIMEOUT, 1)
     }

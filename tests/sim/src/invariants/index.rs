@@ -4,17 +4,17 @@ use std::collections::BTreeMap;
 
 /// The highest index returned by each query.
 #[derive(Default)]
-pub struct IndexOrder {
+pub struct IndexOrderChecker {
     highest: BTreeMap<String, u64>,
 }
 
-impl IndexOrder {
+impl IndexOrderChecker {
     /// Returns the minimum valid index for a request sent now.
     pub fn min_valid_index(&self, query: &str) -> u64 {
         self.highest.get(query).copied().unwrap_or(1)
     }
 
-    /// Checks the response to a request that was sent when [`IndexOrder::min_valid_index`] was `floor`.
+    /// Checks the response to a request that was sent when [`IndexOrderChecker::min_valid_index`] was `floor`.
     ///
     /// # Errors
     /// The index is missing, zero or below `floor`.
@@ -32,7 +32,7 @@ mod tests {
 
     #[test]
     fn a_decreasing_or_missing_index_is_detected() {
-        let mut order = IndexOrder::default();
+        let mut order = IndexOrderChecker::default();
         let answers = [(Some(5), true), (Some(5), true), (Some(4), false), (Some(7), true), (None, false)];
         for (index, fine) in answers {
             let floor = order.min_valid_index("q");
@@ -43,7 +43,7 @@ mod tests {
 
     #[test]
     fn concurrent_responses_may_arrive_out_of_order() {
-        let mut order = IndexOrder::default();
+        let mut order = IndexOrderChecker::default();
         let (first, second) = (order.min_valid_index("q"), order.min_valid_index("q"));
 
         assert!(order.check_response_index("q", first, Some(9)).is_ok());

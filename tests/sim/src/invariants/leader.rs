@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 /// The leader of each term.
 #[derive(Default)]
-pub struct Leaders {
+pub struct SingleLeaderChecker {
     terms: BTreeMap<u64, String>,
 }
 
-impl Leaders {
+impl SingleLeaderChecker {
     /// Records that `server` believes it is the leader in `term`.
     ///
     /// # Errors
@@ -30,7 +30,7 @@ mod tests {
 
     #[test]
     fn a_second_leader_in_a_term_is_detected() {
-        let mut leaders = Leaders::default();
+        let mut leaders = SingleLeaderChecker::default();
         assert!(
             leaders.record_leader(1, "a").is_ok()
                 && leaders.record_leader(2, "b").is_ok()

@@ -1,7 +1,7 @@
 //! A lock has at most one live holder.
 //!
-//! A session definitely holds a lock from the acknowledgment of its acquire request until the session starts to release
-//! the lock or may have expired.
+//! A session definitely holds a lock once its acquire request is acknowledged. That certainty ends when the session
+//! starts to release the lock, or when the session may have expired.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +24,7 @@ impl Locks {
     /// Records that an acquire sent at `sent_at` was granted at `now`. The session lives at least until `alive_until`.
     ///
     /// # Errors
-    /// Another session definitely held the lock for that whole interval.
+    /// Another session definitely held the lock for the whole interval from `sent_at` to `now`.
     pub fn record_acquired(
         &mut self,
         lock: &str,
@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn two_lock_holders_are_a_violation_only_if_they_definitely_overlap() {
+    fn the_lock_invariant_is_violated_only_if_two_holders_definitely_overlap() {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let held = || {

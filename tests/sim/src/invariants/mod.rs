@@ -23,15 +23,15 @@ pub struct Oracle {
 
 /// The invariant checkers and the violations found.
 pub struct Checks {
-    /// The checker that acknowledged writes survive.
+    /// Checks that acknowledged writes survive.
     pub durability: durability::Durability,
-    /// The checker that indexes never decrease.
-    pub index: index::IndexOrder,
-    /// The checker that blocking queries wake only for relevant changes, and miss no change.
+    /// Checks that indexes never decrease.
+    pub index: index::IndexOrderChecker,
+    /// Checks that blocking queries wake only for relevant changes, and miss no change.
     pub wake: wake::WakeupChecker,
-    /// The checker that a lock has at most one holder.
+    /// Checks that a lock has at most one holder.
     pub lock: lock::Locks,
-    /// The checker that sessions live for their TTL, and not much longer.
+    /// Checks that sessions live for their TTL, and not much longer.
     pub ttl: ttl::SessionTtlChecker,
     /// The time of the agent's last start.
     pub booted: Instant,
@@ -43,7 +43,7 @@ impl Oracle {
     pub fn new(trace: &Trace) -> Self {
         let checks = Checks {
             durability: durability::Durability::default(),
-            index: index::IndexOrder::default(),
+            index: index::IndexOrderChecker::default(),
             wake: wake::WakeupChecker::default(),
             lock: lock::Locks::default(),
             ttl: ttl::SessionTtlChecker,

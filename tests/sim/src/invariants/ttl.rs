@@ -10,7 +10,7 @@ const EXPIRY_TOLERANCE: Duration = Duration::from_secs(4);
 /// The TTL checker, which is stateless.
 pub struct SessionTtlChecker;
 
-/// A session that is left to expire.
+/// A session that the client stops renewing, so that it expires.
 #[derive(Clone, Debug)]
 pub struct TrackedSession {
     /// The session ID.
@@ -24,8 +24,8 @@ pub struct TrackedSession {
 }
 
 impl SessionTtlChecker {
-    /// Checks the result of a session lookup sent at `sent_at`. `booted` is the agent's last start, which restarted the
-    /// TTL.
+    /// Checks the result of a session lookup that was sent at `sent_at`. `booted` is the time of the agent's last
+    /// start. The check needs that time, because starting the agent resets the TTL timer.
     ///
     /// # Errors
     /// The session expired too early or lived too long.

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 /// The maximum delay from the acknowledgment of a change to the response of a query that is waiting for that change.
 const WAKE_DELAY_MAX: Duration = Duration::from_secs(3);
 
-/// The send and acknowledgment times of the changes to each subject.
+/// Records, for each query subject, when each change to the subject was sent and acknowledged.
 #[derive(Default)]
 pub struct WakeupChecker {
     changes: BTreeMap<String, Vec<(Instant, Instant)>>,

@@ -9,21 +9,21 @@ use agent_core::fleet::window::RestartPermission;
 use agent_core::state::tables::DocumentOp;
 use agent_core::state::{Command, Proposal, Reply, apply};
 
-use super::hub::{HUB_KEY, PLATFORM, Revision, SITE, public_key, version_text};
+use super::hub::{HOSTILE_HUB_KEY_NUMBER, PLATFORM, Revision, SITE, public_key, version_text};
 use super::supervisor::Process;
 use super::{Bug, Fault, Flaw, MINUTE, SECOND, World};
 
 pub(super) struct Agent {
     updater: Updater,
     turns: TurnQueue,
-    /// The decision that the action [`Action::TakeTurn`] is writing.
+    /// The decision that the current [`Action::TakeTurn`] action is writing to the site's state.
     decision: TurnDecision,
-    /// The revision that the updater knows.
+    /// The revision that was last assigned to the updater.
     pub assigned: Option<Revision>,
     /// The action in progress.
     pub action: Action,
     pub status: UpdateStatus,
-    /// The start of the agent, or its last test that has succeeded completely.
+    /// The time of the agent's last fully successful test of the hub connection. Initially, the agent's start time.
     pub last_contact: Instant,
     pub has_reached_hub: bool,
 }
@@ -41,7 +41,7 @@ impl World<'_> {
     pub(super) fn start_agent(&mut self, index: usize) -> Result<(), String> {
         let (now, node) = (self.now(), &self.nodes[index]);
         let level = self.version_of(index, &node.launch.selection) + u32::from(self.has_bug(Bug::RaisedLevel));
-        let keys = [0].into_iter().chain(self.has_bug(Bug::KeyOnHub).then_some(HUB_KEY));
+        let keys = [0].into_iter().chain(self.has_bug(Bug::KeyOnHub).then_some(HOSTILE_HUB_KEY_NUMBER));
         let facts = NodeFacts {
             site: SITE.to_owned(),
             is_server: node.is_server,
@@ -67,7 +67,7 @@ impl World<'_> {
     }
 
     fn schedule_flaw(&mut self, index: usize) {
-        let (at, node) = (self.now() + self.up_to(5 * SECOND), &mut self.nodes[index]);
+        let (at, node) = (self.now() + self.random_duration(5 * SECOND), &mut self.nodes[index]);
         let is_confirmed = node.disk.confirmed == node.launch.selection || node.running_record().trial.is_none();
         let shows = match node.flaw {
             Some(Flaw::ExitsAfterProof | Flaw::HangsAfterProof) => node.disk.trial.iter().any(|it| it.is_proven()),
@@ -80,7 +80,7 @@ impl World<'_> {
         self.reaches_leader(index) && self.agent(index).is_some_and(|it| it.assigned.as_ref() != Some(&self.applied))
     }
 
-    /// Interrupts the actions that a new assignment interrupts in the daemon.
+    /// If the agent has a new assignment, interrupts the agent's `Wait` or `Stage` action, as the daemon does.
     pub(super) fn notify_of_assignment(&mut self, index: usize) -> Result<(), String> {
         let is_interruptible = |agent: &Agent| matches!(agent.action, Action::Wait(_) | Action::Stage(_));
         match self.has_new_assignment(index) && self.agent(index).is_some_and(is_interruptible) {
@@ -110,11 +110,13 @@ impl World<'_> {
         self.check_status(index)?;
         let due = match &action {
             Action::Wait(until) => *until,
-            Action::Stage(_) => Some(now + self.up_to(self.random.pick(&[SECOND, SECOND, MINUTE, 15 * MINUTE]))),
+            Action::Stage(_) => {
+                Some(now + self.random_duration(self.random.pick(&[SECOND, SECOND, MINUTE, 15 * MINUTE])))
+            }
             // A request without a response ends with a timeout.
-            Action::Test { .. } if !self.reaches_hub(index) => Some(now + self.up_to(10 * SECOND)),
+            Action::Test { .. } if !self.reaches_hub(index) => Some(now + self.random_duration(10 * SECOND)),
             Action::TakeTurn | Action::EndTurn if !self.reaches_leader(index) => Some(now + 7 * SECOND),
-            _ => Some(now + self.up_to(SECOND / 2)),
+            _ => Some(now + self.random_duration(SECOND / 2)),
         };
         if matches!(action, Action::Stage(_) | Action::Store(_) | Action::EndTurn | Action::Restart) {
             self.count_down_to_power_cut(index, due.unwrap_or(now));
@@ -130,7 +132,7 @@ impl World<'_> {
         let count = self.nodes[index].actions_until_power_cut.take();
         self.nodes[index].actions_until_power_cut = count.and_then(|count| count.checked_sub(1));
         if count == Some(0) {
-            self.faults.push((action_end, Fault::PowerCut(index, self.up_to(20 * SECOND))));
+            self.faults.push((action_end, Fault::PowerCut(index, self.random_duration(20 * SECOND))));
         }
     }
 

@@ -8,10 +8,11 @@ use agent_core::fleet::release::{Action, Launch, LaunchMode, Part, PerPart, Reco
 use super::hub::{Releases, ids};
 use super::{Fault, HOUR, MINUTE, SECOND, World};
 
-/// How often a node may begin a trial for one revision. It makes eight attempts, and a newer package may add some.
+/// The maximum number of trials that a node may begin for one revision. A node makes eight attempts, and installing a
+/// newer package may cause a few more.
 const TRIALS_MAX: u32 = 10;
 
-/// The longest time between a server's check of the quorum and its restart.
+/// The maximum time from a server's quorum check to that server's restart.
 const QUORUM_CHECK_AGE_MAX: Duration = Duration::from_secs(2);
 
 impl World<'_> {
@@ -25,8 +26,8 @@ impl World<'_> {
         selection.agent.as_ref().map_or(self.nodes[index].installed, |agent| self.hub.releases[&agent.id].version)
     }
 
-    /// The releases that a node must run if the hub assigns these.
-    fn expected(&self, index: usize, assigned: &Releases) -> Releases {
+    /// The releases that a node must run if the hub assigns the releases in `assigned`.
+    fn expected_releases(&self, index: usize, assigned: &Releases) -> Releases {
         let (node, confirmed) = (&self.nodes[index], ids(&self.nodes[index].disk.confirmed));
         let is_newer = |id: &Digest| self.hub.releases[id].version > node.installed;
         PerPart {
@@ -74,7 +75,7 @@ impl World<'_> {
             return Ok(());
         };
         let node = &self.nodes[index];
-        let runs = |assigned| self.expected(index, assigned) == ids(&node.launch.selection);
+        let runs = |assigned| self.expected_releases(index, assigned) == ids(&node.launch.selection);
         let is_assigned =
             agent.assigned.as_ref().is_some_and(|it| it.id == agent.status.revision && runs(&it.releases));
         let is_proven = node.disk.trial.as_ref().is_none_or(|trial| trial.is_proven());
@@ -88,7 +89,9 @@ impl World<'_> {
         self.require(!is_overdue, "trial", index, "still runs a flawed release")
     }
 
-    /// A restart is planned unless the agent has lost the hub for so long that it may be the cause.
+    /// Checks that a node is allowed to restart. Every restart counts as planned, except for an emergency restart. In
+    /// an emergency, the agent is running a release on trial, and has been unable to reach the hub for so long that the
+    /// release may be the cause.
     pub(super) fn check_restart(&mut self, index: usize) -> Result<(), String> {
         let (now, node) = (self.now(), &self.nodes[index]);
         let Some(agent) = self.agent(index) else { return Ok(()) };
@@ -126,13 +129,14 @@ impl World<'_> {
     }
 
     /// Requires that at least `count` nodes report a problem with the hub's revision.
-    pub(super) fn check_reported(&self, count: usize) -> Result<(), String> {
+    pub(super) fn check_problem_reported(&self, count: usize) -> Result<(), String> {
         let reports = (0..self.nodes.len()).filter(|index| self.problem(*index).is_some()).count();
         (reports >= count).then_some(()).ok_or_else(|| format!("report: only {reports} nodes report the bad release"))
     }
 
-    /// Requires that all nodes report success with the hub's revision, or else that it withdraws a confirmed release.
-    pub(super) fn check_proven(&self) -> Result<(), String> {
+    /// Requires that every node reports success with the hub's revision. If the revision withdraws a release that a
+    /// node has confirmed, that node must report the withdrawal instead.
+    pub(super) fn check_all_report_success(&self) -> Result<(), String> {
         (0..self.nodes.len()).try_for_each(|index| {
             let status = self.agent(index).map(|agent| &agent.status).filter(|it| it.revision == self.hub.target.id);
             let (assigned, confirmed) = (&self.hub.target.releases, &self.nodes[index].disk.confirmed);
@@ -144,12 +148,12 @@ impl World<'_> {
         })
     }
 
-    /// Requires that the faults are over, and that every node has confirmed the stable revision and rests.
+    /// Requires that the faults are over, and that every node has confirmed the stable revision and is idle.
     pub(super) fn check_converged(&self) -> Result<(), String> {
         self.require(self.faults.is_empty() && self.now() >= self.faults_end, "convergence", 0, "has faults")?;
-        self.check_proven()?;
+        self.check_all_report_success()?;
         self.nodes.iter().enumerate().try_for_each(|(index, node)| {
-            let is_stable = ids(&node.disk.confirmed) == self.expected(index, &self.hub.stable.releases);
+            let is_stable = ids(&node.disk.confirmed) == self.expected_releases(index, &self.hub.stable.releases);
             let is_confirmed = is_stable && node.disk.trial.is_none() && node.launch.selection == node.disk.confirmed;
             self.require(is_confirmed, "convergence", index, "has not confirmed the stable revision")?;
             self.require(end_turn_ops(&self.state, &node.name).is_empty(), "convergence", index, "keeps the turn")?;
@@ -158,7 +162,7 @@ impl World<'_> {
         })
     }
 
-    /// Requires that a converged site stages, tests and stores nothing, even if it is restarted.
+    /// Requires that a converged site performs no staging, test or store action, even after a restart.
     pub(super) fn check_idle(&mut self) -> Result<(), String> {
         self.nodes.iter_mut().for_each(|node| (node.work, node.actions_until_power_cut) = (0, None));
         self.inject(Fault::SitePowerCut(SECOND))?;

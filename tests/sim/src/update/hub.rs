@@ -1,4 +1,5 @@
-//! The releases of a run, with the truth about each, and the revisions that assign them.
+//! The model of the hub: the releases of a run, whether each release is flawed or forged, and the revisions that assign
+//! the releases.
 
 use std::collections::BTreeMap;
 
@@ -15,8 +16,8 @@ use super::{Flaw, Forgery};
 pub(super) const SITE: &str = "shop";
 pub(super) const PLATFORM: &str = "aarch64-edge";
 
-/// The number of the key that a hostile hub has. The operator's keys count from zero.
-pub(super) const HUB_KEY: u8 = u8::MAX;
+/// The number of a hostile hub's own signing key. The operator's keys are numbered from zero.
+pub(super) const HOSTILE_HUB_KEY_NUMBER: u8 = u8::MAX;
 
 fn signing_key(number: u8) -> SigningKey {
     SigningKey::from_seed(&[number; 32]).0
@@ -26,7 +27,7 @@ pub(super) fn public_key(number: u8) -> ReleaseKey {
     ReleaseKey(signing_key(number).public())
 }
 
-/// The version text for a minor version, which is also the feature level of that version.
+/// Returns the version string for a minor version number. The simulation also uses that number as the feature level.
 pub(super) fn version_text(version: u32) -> String {
     format!("0.{version}.0")
 }
@@ -37,11 +38,11 @@ pub(super) struct Release {
     pub version: u32,
     pub flaw: Option<Flaw>,
     pub is_forged: bool,
-    /// The number of the key that the release makes nodes trust.
+    /// The number of the signing key that nodes must trust next, if this release rotates the key.
     next_key: Option<u8>,
 }
 
-/// The IDs of the release for each part.
+/// The release ID for each part.
 pub(super) type Releases = PerPart<Option<Digest>>;
 
 pub(super) fn ids(selection: &Selection) -> Releases {
@@ -84,22 +85,25 @@ impl Hub {
         self.formerly_stable.iter().chain([&self.stable.releases]).any(|releases| *releases.get(part) == Some(id))
     }
 
-    /// A version above those of all releases so far, and below that of the next one.
+    /// Returns a version for a package. The version is higher than those of all existing releases, but lower than the
+    /// version that the next release will get.
     pub fn package_version(&self) -> u32 {
         10 * self.releases.len() as u32 + 5
     }
 
-    /// Signs a release. Returns the stable releases with its parts replaced.
+    /// Creates and signs a release. Returns the stable releases, with the new release substituted for each part in
+    /// `parts`.
     pub fn release(&mut self, parts: &[Part], flaw: Option<Flaw>, rotates_key: bool) -> Releases {
         let next_key = rotates_key.then_some(self.key + 1);
         let manifest =
             Manifest { trusted_keys: next_key.map(public_key).into_iter().collect(), ..self.manifest(parts) };
         let text = SignedRelease::sign(&manifest, &[signing_key(self.key)]).expect("a valid manifest");
-        self.add(text, |release| Release { flaw, next_key, ..release })
+        self.add_release(text, |release| Release { flaw, next_key, ..release })
     }
 
-    /// Creates a release that nodes must reject, given that all have confirmed the sequence number `confirmed`. If
-    /// there is nothing to replay and no former key, the hub uses its own key.
+    /// Creates a release that nodes must reject. Assumes that all nodes have confirmed the sequence number `confirmed`.
+    /// Some kinds of `forgery` need an older release or a former key. If the required release or key does not exist,
+    /// the hub signs with its own key instead.
     pub fn forge(&mut self, part: Part, forgery: Forgery, confirmed: u64) -> Releases {
         let (mut manifest, mut keys) = (self.manifest(&[part]), vec![self.key]);
         match forgery {
@@ -108,15 +112,16 @@ impl Hub {
             Forgery::OtherSite => manifest.sites = vec!["depot-*".to_owned()],
             Forgery::Replayed if confirmed > 0 => manifest.sequence = confirmed - 1,
             Forgery::RotatedKey if self.key > 0 => keys = vec![self.key - 1],
-            Forgery::WrongKey | Forgery::Replayed | Forgery::RotatedKey => keys = vec![HUB_KEY],
+            Forgery::WrongKey | Forgery::Replayed | Forgery::RotatedKey => keys = vec![HOSTILE_HUB_KEY_NUMBER],
         }
         let keys: Vec<SigningKey> = keys.into_iter().map(signing_key).collect();
         let text = SignedRelease::sign(&manifest, &keys).expect("a valid manifest");
         let text = if forgery == Forgery::Altered { text.replace(&manifest.name, "altered") } else { text };
-        self.add(text, |release| Release { is_forged: true, ..release })
+        self.add_release(text, |release| Release { is_forged: true, ..release })
     }
 
-    /// Makes the operator sign with the new key of a stable release. Call once all nodes have confirmed it.
+    /// Makes the operator sign with the new key that the stable release introduces, if any. Call this after all nodes
+    /// have confirmed that release.
     pub fn switch_to_confirmed_key(&mut self) {
         let next_key = self.stable.releases.config.and_then(|id| self.releases[&id].next_key);
         self.key = self.key.max(next_key.unwrap_or(0));
@@ -145,7 +150,7 @@ impl Hub {
         }
     }
 
-    fn add(&mut self, text: String, describe: impl FnOnce(Release) -> Release) -> Releases {
+    fn add_release(&mut self, text: String, describe: impl FnOnce(Release) -> Release) -> Releases {
         let SignedRelease { id, manifest, .. } = SignedRelease::parse(&text).expect("a valid release");
         let (sequence, version) = (manifest.sequence, self.package_version() + 5);
         let release = Release { text, sequence, version, flaw: None, is_forged: false, next_key: None };

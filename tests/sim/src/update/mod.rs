@@ -1,7 +1,7 @@
-//! The rules for releases on virtual time, without the rest of the agent.
+//! Simulates the update logic for releases on virtual time, without the rest of the agent.
 //!
-//! The real `Updater`, `Supervisor` and `TurnQueue` are driven as the daemon drives them, with signed releases. The hub,
-//! the leader, the network and the disks are models. Time jumps from event to event, so a seed covers days.
+//! The real `Updater`, `Supervisor` and `TurnQueue` are driven as the daemon drives them, with signed releases. The
+//! hub, the leader, the network and the disks are models. Time jumps from event to event, so a seed covers days.
 //!
 //! ```text
 //! plan.rs        the episodes of a seed, and the planted bugs
@@ -37,7 +37,8 @@ const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// The time limit for each result. It allows for the longest delay between two attempts at a release.
+/// The time limit for each condition that the simulation waits for. It allows for the longest delay between two
+/// attempts to run a release.
 const WAIT_MAX: Duration = Duration::from_secs(12 * 3600);
 
 struct World<'a> {
@@ -48,7 +49,7 @@ struct World<'a> {
     hub: Hub,
     /// The servers, and then the client agents.
     nodes: Vec<Node>,
-    /// The site's replicated state, which holds the turn.
+    /// The site's replicated state, which records whose turn it is to restart.
     state: State,
     /// The revision that the site's servers have applied.
     applied: hub::Revision,
@@ -57,9 +58,9 @@ struct World<'a> {
     faults: Vec<(Instant, Fault)>,
     uplink_returns: Instant,
     window_opens: Instant,
-    /// When the last of the faults that have begun ends.
+    /// The time by which all faults that have begun will have ended.
     faults_end: Instant,
-    /// When a server last went down for another reason than a planned restart.
+    /// When a server last went down, not counting planned restarts.
     server_lost: Instant,
 }
 
@@ -102,7 +103,7 @@ impl World<'_> {
                 let confirmed = self.nodes.iter().map(|node| node.sequences[part as usize]).min().unwrap_or(0);
                 let releases = self.hub.forge(part, forgery, confirmed);
                 self.hub.publish(releases, true);
-                self.wait_for(|world| world.check_reported(world.nodes.len()))?;
+                self.wait_for(|world| world.check_problem_reported(world.nodes.len()))?;
                 self.hub.publish(before, true);
             }
             Change::Withdraw => self.hub.publish(Default::default(), true),
@@ -116,13 +117,16 @@ impl World<'_> {
         let (Ending::Gate(time) | Ending::Unstaged(time) | Ending::Undo(time) | Ending::FixForward(time)) = ending;
         let passes_gate = flaw.is_none_or(Flaw::shows_after_confirmation);
         if matches!(ending, Ending::Gate(_)) && passes_gate {
-            self.wait_for(World::check_proven)?;
+            self.wait_for(World::check_all_report_success)?;
             self.run_for(time)?;
             self.hub.stable = self.hub.target.clone();
         }
         if flaw.is_some() && (self.hub.is_target_stable() || matches!(ending, Ending::Gate(_))) {
-            // A dead server or a newer package can keep every node from trying the release.
-            self.wait_for(|world| world.check_reported(1).or_else(|error| world.check_proven().map_err(|_| error)))?;
+            // Wait until a node reports the flaw. Also accept that all nodes report success, because a dead server or a
+            // newer package can have the effect that no node tries the release.
+            self.wait_for(|world| {
+                world.check_problem_reported(1).or_else(|error| world.check_all_report_success().map_err(|_| error))
+            })?;
         }
         self.run_for(time)?;
         if matches!(ending, Ending::FixForward(_)) || flaw.is_some() && self.hub.is_target_stable() {
@@ -140,8 +144,9 @@ impl World<'_> {
         Ok(())
     }
 
-    /// Runs until `check` succeeds. [`WAIT_MAX`] after the last fault, returns its error. The operator publishes the
-    /// releases again if a node has given up on good ones because of the faults.
+    /// Runs until `check` succeeds. If `check` still fails [`WAIT_MAX`] after the last fault, returns its error. There
+    /// is one exception: if the faults have made a node give up on good releases, the operator publishes those releases
+    /// once more, and the wait starts again.
     fn wait_for(&mut self, check: impl Fn(&Self) -> Result<(), String>) -> Result<(), String> {
         let (started, mut pause, mut may_repeat) = (self.now(), 5 * SECOND, true);
         loop {
@@ -164,7 +169,7 @@ impl World<'_> {
     }
 
     /// Returns a random time from 1 millisecond to `limit`.
-    fn up_to(&self, limit: Duration) -> Duration {
+    fn random_duration(&self, limit: Duration) -> Duration {
         Duration::from_millis(1 + self.random.below(limit.as_millis() as u64))
     }
 

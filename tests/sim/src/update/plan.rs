@@ -27,14 +27,14 @@ pub struct Plan {
 pub struct Episode {
     /// The change.
     pub change: Change,
-    /// The faults, each with its time after the change.
+    /// The faults, each with the delay from the change to the fault.
     pub faults: Vec<(Duration, Fault)>,
 }
 
 /// What the hub does.
 #[derive(Clone, Copy, Debug)]
 pub enum Change {
-    /// It assigns a validly signed release.
+    /// The hub assigns a validly signed release.
     Release {
         /// The parts of the release.
         parts: &'static [Part],
@@ -45,16 +45,18 @@ pub enum Change {
         /// How the rollout ends.
         ending: Ending,
     },
-    /// It assigns a release that nodes must reject, and calls the revision stable.
+    /// The hub assigns a release that nodes must reject, and declares the revision stable.
     Forge(Part, Forgery),
-    /// It assigns no release any more.
+    /// The hub stops assigning any release.
     Withdraw,
 }
 
-/// How a rollout ends, and how long the hub waits before that. A flawed release that has become stable is fixed forward.
+/// How a rollout ends, and how long the hub waits before ending the rollout. If a flawed release has become stable, the
+/// operator replaces that release with a good one.
 #[derive(Clone, Copy, Debug)]
 pub enum Ending {
-    /// The revision becomes stable once all nodes have proven it, or is undone once a node has reported its flaw.
+    /// The revision becomes stable once it has passed its trial on all nodes, or is undone once a node has reported its
+    /// flaw.
     Gate(Duration),
     /// The revision is stable from the start.
     Unstaged(Duration),
@@ -67,23 +69,23 @@ pub enum Ending {
 /// What is wrong with a release.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Flaw {
-    /// The binary exits or hangs when staging tries it.
+    /// The binary exits or hangs when the agent test-runs it during staging.
     FailsValidation,
     /// The binary cannot be executed, or exits while it starts.
     ExitsAtStart,
     /// The agent hangs while it starts.
     HangsAtStart,
-    /// The agent exits once it is proven.
+    /// The agent exits after its release has passed the trial (is "proven").
     ExitsAfterProof,
-    /// The agent hangs once it is proven.
+    /// The agent hangs after its release has passed the trial (is "proven").
     HangsAfterProof,
-    /// The agent exits once it is confirmed.
+    /// The agent exits after its release has been confirmed.
     ExitsAfterConfirmation,
-    /// The agent hangs once it is confirmed.
+    /// The agent hangs after its release has been confirmed.
     HangsAfterConfirmation,
     /// The agent responds to its supervisor, but its updater does nothing.
     NeverProves,
-    /// A server cannot connect to the hub. Only the leader needs to.
+    /// A server cannot connect to the hub. Only the leader needs that connection.
     CutsUplink,
     /// The agent cannot reach the other nodes.
     CutsLan,
@@ -111,17 +113,17 @@ impl Flaw {
 /// Why a node must reject a release.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Forgery {
-    /// It has no signature.
+    /// The release has no signature.
     Unsigned,
-    /// Its manifest was changed after signing.
+    /// The release's manifest was changed after signing.
     Altered,
-    /// The hub has signed it with its own key.
+    /// The hub has signed the release with the hub's own key.
     WrongKey,
-    /// It is signed with a key that a confirmed release has replaced.
+    /// The release is signed with a former key, which a confirmed release has replaced.
     RotatedKey,
-    /// It is signed for another site.
+    /// The release is signed for another site.
     OtherSite,
-    /// It is older than the confirmed release.
+    /// The release is older than the confirmed release.
     Replayed,
 }
 
@@ -130,11 +132,13 @@ pub enum Forgery {
 pub enum Fault {
     /// A node has no power for this long.
     PowerCut(usize, Duration),
-    /// A node loses power briefly in the middle of a later action. The count leaves out tests and turns.
+    /// A node briefly loses power while its agent is performing an action. The second field is the number of actions
+    /// that complete before the interrupted action. This count excludes waiting, testing, and taking the turn to
+    /// restart.
     PowerCutInAction(usize, u64),
     /// All nodes have no power for this long.
     SitePowerCut(Duration),
-    /// A node has room for its record, but not for a release.
+    /// A node's disk has space for the node's record, but not for a release.
     FullDisk(usize, Duration),
     /// A node can write nothing.
     ReadOnlyDisk(usize, Duration),
@@ -142,30 +146,31 @@ pub enum Fault {
     UplinkOutage(Duration),
     /// A node's package manager installs a version above all releases so far, and restarts the service.
     NewerPackage(usize),
-    /// The maintenance window is closed for this long, although the site gets its revision. [`Plan::of`] omits this.
+    /// The maintenance window is closed for this long, although the site still receives its revision. [`Plan::of`]
+    /// never generates this fault.
     ClosedWindow(Duration),
 }
 
 /// A deliberate bug in the simulator's model of the daemon.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
-    /// A server restarts without the turn.
+    /// A server restarts without waiting for its turn.
     IgnoredTurn,
-    /// A server takes all voters to be up.
+    /// A server assumes that all voters are up.
     StaleVoters,
     /// A server never ends its turn.
     KeptTurn,
-    /// The hub calls every revision stable.
+    /// The hub reports every revision as stable.
     AlwaysStable,
     /// Nodes also trust a key that is on the hub.
     KeyOnHub,
     /// A power cut undoes the last write of the record.
     UnsyncedRecord,
-    /// The supervisor does not time the proof of a trial.
+    /// The supervisor sets no deadline for an agent to prove the release on trial.
     NoProofLimit,
     /// The supervisor ends a failed trial without counting the failure.
     ForgottenFailures,
-    /// An agent overstates what its version can read.
+    /// An agent claims a higher feature level than its version supports.
     RaisedLevel,
     /// The hub permits restarts while the maintenance window is closed.
     IgnoredWindow,
@@ -177,8 +182,9 @@ impl Plan {
         let random = SimRandom::new(!seed);
         let (servers, clients) = (random.pick(&[1, 3, 3, 5]), random.pick(&[0, 1, 2]));
         let episode = |_| {
-            let faults = (0..random.pick(&[0, 1, 2, 5]))
-                .map(|_| (time(&random, &[30 * SECOND, 3 * MINUTE, 20 * MINUTE]), fault(&random, servers + clients)));
+            let faults = (0..random.pick(&[0, 1, 2, 5])).map(|_| {
+                (time(&random, &[30 * SECOND, 3 * MINUTE, 20 * MINUTE]), random_fault(&random, servers + clients))
+            });
             Episode { faults: faults.collect(), change: change(&random) }
         };
         let episodes = (0..5).map(episode).collect();
@@ -186,7 +192,7 @@ impl Plan {
     }
 }
 
-/// Returns a time up to one of the limits.
+/// Picks one of `limits` at random, and returns a random duration up to that limit.
 fn time(random: &SimRandom, limits: &[Duration]) -> Duration {
     Duration::from_millis(1 + random.below(random.pick(limits).as_millis() as u64))
 }
@@ -195,11 +201,12 @@ fn change(random: &SimRandom) -> Change {
     use Forgery::{Altered, OtherSite, Replayed, RotatedKey, Unsigned, WrongKey};
     let parts: &[Part] = random.pick(&[&[Part::Agent], &[Part::Config], &Part::ALL]);
     let flaw = random.chance_per_mille(550).then(|| random.pick(&Flaw::ALL));
-    // Nodes need a day to give up on a release.
+    // Allow a wait of up to 40 hours if nodes can give up on the release, because giving up takes a day.
     let can_give_up = flaw.is_some_and(|flaw| !flaw.shows_after_confirmation());
     let wait = time(random, &[30 * SECOND, 5 * MINUTE, HOUR, if can_give_up { 40 * HOUR } else { 2 * HOUR }]);
     let ending = random.pick(&[Ending::Gate, Ending::Gate, Ending::Unstaged, Ending::Undo, Ending::FixForward])(wait);
-    // A node with a newer package skips a release that has only binaries, and so would miss its keys.
+    // Rotate the key only in a release that has a config part. A node with a newer package skips a release that has
+    // only binaries, and would therefore miss the new key.
     let rotates_key = flaw.is_none() && parts.contains(&Part::Config) && random.chance_per_mille(400);
     match random.below(12) {
         0 => Change::Withdraw,
@@ -208,7 +215,7 @@ fn change(random: &SimRandom) -> Change {
     }
 }
 
-fn fault(random: &SimRandom, nodes: usize) -> Fault {
+fn random_fault(random: &SimRandom, nodes: usize) -> Fault {
     let (node, length) = (random.below(nodes as u64) as usize, time(random, &[20 * SECOND, 5 * MINUTE, HOUR]));
     match random.below(12) {
         0..=2 => Fault::PowerCut(node, length),

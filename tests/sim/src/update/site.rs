@@ -8,7 +8,7 @@ use agent_core::fleet::release::Action;
 use super::supervisor::Process;
 use super::{Bug, Fault, Flaw, World};
 
-/// The number of events at one instant from which the rules count as stuck in a loop.
+/// The maximum number of events at one instant. With more events, the update logic is considered to be stuck in a loop.
 const SIMULTANEOUS_EVENTS_MAX: u32 = 100;
 
 impl World<'_> {
@@ -80,7 +80,7 @@ impl World<'_> {
         }
         let is_off = matches!(self.nodes[node].process, Process::Off);
         let until = self.nodes[node].due.filter(|_| is_off).map_or(until, |earlier| earlier.max(until));
-        self.lose_agent(node, Process::Off, until);
+        self.stop_agent_unplanned(node, Process::Off, until);
         Ok(())
     }
 
@@ -101,7 +101,8 @@ impl World<'_> {
         self.is_up(node) && self.leader.is_some_and(|leader| self.can_dial_hub(leader))
     }
 
-    /// Elects a leader if necessary, and passes the hub's revision to the servers, and theirs to the agents.
+    /// Elects a leader if necessary. Then passes the hub's revision to the servers, and the servers' revision to the
+    /// agents.
     fn spread_revision(&mut self) -> Result<(), String> {
         let up = || (0..self.plan.servers).filter(|server| self.is_up(*server));
         let elect = || up().nth(self.random.below(up().count() as u64) as usize);

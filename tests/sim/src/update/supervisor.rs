@@ -17,7 +17,7 @@ pub(super) enum Process {
     Pausing(Box<Record>),
     Starting,
     Running(Box<Agent>),
-    /// The agent is stopping or hangs, and will end like this.
+    /// The agent is stopping or hanging, and will end with this `Exit`.
     Ending(Exit),
 }
 
@@ -33,22 +33,22 @@ pub(super) struct Node {
     pub actions_until_power_cut: Option<u64>,
     supervisor: Supervisor,
     pub process: Process,
-    /// When the process, or its agent's action, reaches its next state.
+    /// When the process next changes state, or when the agent's current action ends.
     pub due: Option<Instant>,
     pub launch: Launch,
     pub started: Instant,
     /// The flaw of the launched releases, if it affects this node.
     pub flaw: Option<Flaw>,
-    /// When that flaw shows in the running agent.
+    /// When `flaw` takes effect in the running agent.
     pub fails_at: Option<Instant>,
-    /// When the supervisor kills an agent that has not proven its trial.
+    /// The time at which the supervisor kills the agent, unless the release on trial has passed its trial by then.
     proof_deadline: Option<Instant>,
     pub is_in_planned_restart: bool,
     /// The highest sequence number that has been confirmed on the disk, by part.
     pub sequences: [u64; 2],
-    /// The last revision for which the node has begun a trial, and how often.
+    /// The last revision for which the node has begun a trial, and the number of trials for that revision.
     pub trials: (RevisionId, u32),
-    /// How often the node has staged, tested or stored.
+    /// The number of staging, test and store actions that the node has performed.
     pub work: u32,
 }
 
@@ -82,7 +82,7 @@ impl Node {
         [self.due, self.fails_at, self.proof_deadline].into_iter().flatten().min()
     }
 
-    /// The stored record, without a trial that the agent does not run.
+    /// Returns the stored record. Omits the record's trial if the agent is not running that trial's releases.
     pub fn running_record(&self) -> Record {
         let mut record = self.disk.clone();
         record.trial.take_if(|trial| trial.selection != self.launch.selection);
@@ -106,7 +106,7 @@ impl World<'_> {
         if node.fails_at.is_some_and(|at| at <= now) {
             let hangs = matches!(node.flaw, Some(Flaw::HangsAfterProof | Flaw::HangsAfterConfirmation));
             let time = if hangs { Supervisor::silence_limit(&node.running_record(), true) } else { Duration::ZERO };
-            self.lose_agent(index, Process::Ending(Exit::Failed("hung or exited".to_owned())), now + time);
+            self.stop_agent_unplanned(index, Process::Ending(Exit::Failed("hung or exited".to_owned())), now + time);
             return Ok(());
         }
         match &node.process {
@@ -127,8 +127,8 @@ impl World<'_> {
         }
     }
 
-    /// Ends a node's agent for another reason than a planned restart.
-    pub(super) fn lose_agent(&mut self, index: usize, process: Process, due: Instant) {
+    /// Stops a node's agent for any reason other than a planned restart.
+    pub(super) fn stop_agent_unplanned(&mut self, index: usize, process: Process, due: Instant) {
         let (now, node) = (self.now(), &mut self.nodes[index]);
         node.enter(process, due);
         (node.is_in_planned_restart, node.proof_deadline) = (false, None);
@@ -138,17 +138,17 @@ impl World<'_> {
     }
 
     pub(super) fn stop_for_restart(&mut self, index: usize) {
-        let due = self.now() + self.up_to(2 * SECOND);
+        let due = self.now() + self.random_duration(2 * SECOND);
         self.nodes[index].enter(Process::Ending(Exit::Restart), due);
     }
 
     fn launch(&mut self, index: usize, mut record: Record) -> Result<(), String> {
         let mut launch = self.nodes[index].supervisor.next_launch(&mut record);
-        if !self.store_if_changed(index, &mut record)? {
+        if !self.store_record_if_changed(index, &mut record)? {
             launch = self.nodes[index].supervisor.next_launch(&mut record);
         }
         self.check_launch(index, &launch)?;
-        let (now, start_time) = (self.now(), self.up_to(8 * SECOND));
+        let (now, start_time) = (self.now(), self.random_duration(8 * SECOND));
         let proof_limit = Supervisor::proof_limit(&record).filter(|_| !self.has_bug(Bug::NoProofLimit));
         let node = &mut self.nodes[index];
         self.trace.note(format_args!("{} starts {} ({:?})", node.name, launch.selection.title(), launch.mode));
@@ -179,13 +179,17 @@ impl World<'_> {
             record = node.disk.clone();
             record.trial = None;
         }
-        self.store_if_changed(index, &mut record)?;
-        // The service manager starts a supervisor that has exited again.
-        self.lose_agent(index, if may_continue { Process::Pausing(record.into()) } else { Process::Off }, now + SECOND);
+        self.store_record_if_changed(index, &mut record)?;
+        // If the supervisor exits too, the service manager restarts it.
+        self.stop_agent_unplanned(
+            index,
+            if may_continue { Process::Pausing(record.into()) } else { Process::Off },
+            now + SECOND,
+        );
         Ok(())
     }
 
-    fn store_if_changed(&mut self, index: usize, record: &mut Record) -> Result<bool, String> {
+    fn store_record_if_changed(&mut self, index: usize, record: &mut Record) -> Result<bool, String> {
         let is_stored = *record == self.nodes[index].disk || self.store(index, record)?;
         if !is_stored {
             record.fail_trial(FailureCause::Uncertain, "was not started");

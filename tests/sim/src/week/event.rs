@@ -8,7 +8,8 @@ use crate::outside::SimRandom;
 /// An event. Hosts are identified by index.
 #[derive(Clone, Debug)]
 pub enum Event {
-    /// Hosts reboot with new addresses: either one host that moved, or all hosts, as after replacing the router.
+    /// Hosts reboot with new addresses. This affects either one host that has moved, or all hosts, as when the router
+    /// is replaced.
     Moves(Vec<usize>),
     /// Hosts get new addresses while their agents run. The agents detect the change and restart.
     MovesRunning(Vec<usize>),
@@ -57,7 +58,7 @@ pub struct PowerCut {
     pub hosts: Vec<usize>,
     /// The duration of the outage.
     pub off: Duration,
-    /// Whether the clocks start in 1970 until they are synchronized.
+    /// Whether the hosts boot with their clocks set to 1970. The clocks are synchronized later.
     pub clocks_forget: bool,
     /// Whether the hosts come back with different addresses.
     pub addresses_change: bool,

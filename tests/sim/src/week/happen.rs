@@ -18,9 +18,9 @@ const BOOT_TIME_SPREAD_S_MAX: u64 = 30;
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 
 /// The maximum time for an agent to detect an address change, in milliseconds.
-const ADDRESS_DETECTION_MS: u64 = 10_000;
+const ADDRESS_DETECTION_MS_MAX: u64 = 10_000;
 
-/// The time after power returns until clocks that were reset are synchronized.
+/// The delay between the return of power and the synchronization of the clocks that were reset.
 const CLOCK_SYNC_DELAY: Duration = Duration::from_secs(20);
 
 impl Week {
@@ -34,7 +34,7 @@ impl Week {
             }
             Event::MovesRunning(hosts) => {
                 self.assign_new_addresses(hosts);
-                let looks = hosts.iter().map(|host| (self.random.below(ADDRESS_DETECTION_MS), *host));
+                let looks = hosts.iter().map(|host| (self.random.below(ADDRESS_DETECTION_MS_MAX), *host));
                 let mut looks: Vec<(u64, usize)> = looks.collect();
                 looks.sort_unstable();
                 let began = self.ground.clock.elapsed_us();

@@ -28,7 +28,7 @@ use crate::agents::clock::Clock;
 use crate::agents::hosts::SharedEnvironment;
 use crate::agents::net::Net;
 use crate::agents::scene::CLIENT_IP;
-use crate::invariants::leader::Leaders;
+use crate::invariants::leader::SingleLeaderChecker;
 use crate::invariants::prefix::AppliedPrefixChecker;
 use crate::log;
 use crate::outside::SimRandom;
@@ -64,7 +64,7 @@ pub struct Week {
     hosts: Vec<Host>,
     people: Runtime,
     users: Users,
-    leaders: Leaders,
+    leaders: SingleLeaderChecker,
     prefixes: AppliedPrefixChecker,
     /// The number of agent starts so far.
     lives: u64,
@@ -104,7 +104,7 @@ impl Week {
         let trace = Trace::with_clock(&clock);
         let net = Net::new(&clock, &random, &trace);
         net.boot(CLIENT_IP);
-        // A stream survives a partition for about as long as a kernel retransmits unacknowledged data.
+        // Let a stream survive a partition for about as long as a kernel keeps retransmitting unacknowledged data.
         net.set_stall_timeout(900_000_000, 1_000_000_000);
         let ground = SharedEnvironment { clock, net, trace };
         let host = |number: usize| {
@@ -123,7 +123,7 @@ impl Week {
             hosts,
             people,
             users,
-            leaders: Leaders::default(),
+            leaders: SingleLeaderChecker::default(),
             prefixes: AppliedPrefixChecker::default(),
             lives: 0,
             names: 0,
@@ -193,8 +193,8 @@ impl Week {
         }
     }
 
-    /// Schedules restarts of exited agents, as a supervisor would, updates the clients' agent addresses, and checks
-    /// that no term has two leaders.
+    /// Schedules a restart for each agent that has exited, as a supervisor would. Also updates the agent addresses that
+    /// the clients use, and checks that no term has two leaders.
     fn supervise_and_check(&mut self) {
         for host in &mut self.hosts {
             if let Some(why) = host.life.as_ref().and_then(|life| life.failure()) {
@@ -216,8 +216,8 @@ impl Week {
         verdicts.into_iter().for_each(|verdict| self.record_violation(verdict));
     }
 
-    /// Runs until `is_done`, which is polled every `POLL_INTERVAL_MS`, returns true, or until `limit` elapses. Returns
-    /// whether `is_done` returned true.
+    /// Runs until `is_done` returns true or `limit` elapses. Polls `is_done` every `POLL_INTERVAL_MS`. Returns whether
+    /// `is_done` returned true.
     fn run_until(&mut self, limit: Duration, mut is_done: impl FnMut(&mut Week) -> bool) -> bool {
         let ends = self.ground.clock.deadline_us(limit);
         while self.ground.clock.elapsed_us() < ends {

@@ -11,7 +11,7 @@ use agent_local::checks::Prober;
 use agent_runtime::env::BoxFuture;
 
 /// The health check interval, in milliseconds.
-const INTERVAL_MS: u64 = 10_000;
+const CHECK_INTERVAL_MS: u64 = 10_000;
 
 /// The services of one host by name, and whether each is healthy. Cheap to clone.
 #[derive(Clone, Default)]
@@ -54,7 +54,7 @@ pub fn definitions(services: &Services) -> Definitions {
         let address = SocketAddr::from(([127, 0, 0, 1], port(name))).to_string();
         let check = CheckSpec {
             service_id: name.to_owned(),
-            interval_ms: INTERVAL_MS,
+            interval_ms: CHECK_INTERVAL_MS,
             ..CheckSpec::new(
                 &format!("service:{name}"),
                 CheckKind::Tcp { address, use_tls: false, tls: Default::default() },

@@ -1,7 +1,7 @@
 //! The deadline for the catalog to converge, and the check that the catalog stays correct.
 //!
 //! The catalog must be correct 2 minutes after all hosts are running again. Before that deadline, a correct catalog may
-//! become wrong again, because formerly partitioned hosts still gossip stale information about each other.
+//! become wrong again, because hosts that were partitioned continue to gossip stale information about each other.
 
 use std::time::Duration;
 

@@ -27,7 +27,8 @@ impl Default for Address {
 }
 
 impl Address {
-    /// Reads `host:port`, `http://…`, `https://…` or `unix://…`; `https` applies if there is no scheme.
+    /// Parses `host:port`, `http://…`, `https://…` or `unix://…`. If `text` has no scheme, the `https` argument decides
+    /// whether to use TLS.
     ///
     /// # Errors
     /// [`Error::Config`] for any other scheme.
@@ -51,7 +52,7 @@ impl Address {
         }
     }
 
-    /// The address to connect to: the host, with the scheme's default port if it has none, or the Unix socket path.
+    /// The Unix socket path or the `host:port` to connect to. A host without a port gets the scheme's default port.
     pub(super) fn dial_target(&self) -> String {
         let port = if self.https { 443 } else { 80 };
         match &self.target {

@@ -36,7 +36,8 @@ impl Config {
     /// Reads the environment variables of the CLI, such as `CONSUL_HTTP_ADDR`, `CONSUL_HTTP_TOKEN` and `CONSUL_CACERT`.
     ///
     /// # Errors
-    /// [`Error::Config`] for an invalid address, an unreadable token file, or a namespace or partition other than `default`.
+    /// [`Error::Config`] for an invalid address, an unreadable token file, or a namespace or partition other than
+    /// `default`.
     pub fn from_env() -> Result<Config, Error> {
         Config::from_variables(&|name| std::env::var_os(name).map(|value| value.to_string_lossy().into_owned()))
     }
@@ -44,7 +45,7 @@ impl Config {
     /// Builds the configuration as [`Config::from_env`] does, but looks up each variable by calling `variable`.
     ///
     /// # Errors
-    /// As [`Config::from_env`].
+    /// Fails in the same cases as [`Config::from_env`].
     pub fn from_variables(variable: &dyn Fn(&str) -> Option<String>) -> Result<Config, Error> {
         let string = |name| variable(name).unwrap_or_default();
         let https = go::parse_bool(&string("CONSUL_HTTP_SSL")) == Some(true);
@@ -52,8 +53,8 @@ impl Config {
             "" => Address { https, ..Address::default() },
             address => Address::parse(address, https)?,
         };
-        // Reject other namespaces and partitions, so that their requests never read or write the default one by
-        // mistake.
+        // Reject any namespace or partition other than `default`. Otherwise, a request intended for another namespace
+        // or partition would read or write the default one by mistake.
         for (flag, variable) in [("namespace", "CONSUL_NAMESPACE"), ("partition", "CONSUL_PARTITION")] {
             let named = string(variable);
             if !matches!(named.as_str(), "" | "default") {
@@ -62,7 +63,7 @@ impl Config {
                 )));
             }
         }
-        // The file takes precedence, because CONSUL_HTTP_TOKEN is often set globally.
+        // The token file takes precedence over `CONSUL_HTTP_TOKEN`, because that variable is often set globally.
         let token = match string("CONSUL_HTTP_TOKEN_FILE").as_str() {
             "" => string("CONSUL_HTTP_TOKEN"),
             file => read_token(file).map_err(|error| Error::Config(format!("Error loading token file: {error}")))?,

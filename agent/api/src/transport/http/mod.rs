@@ -68,11 +68,11 @@ impl HttpTransport {
         Self::with_ca_pem(config, "").await
     }
 
-    /// Creates the transport as [`HttpTransport::new`] does, and trusts the CA certificates in `ca_pem` unless it is
-    /// empty. They take precedence over `ca_path`, but not over `ca_file`.
+    /// Creates the transport as [`HttpTransport::new`] does. If `ca_pem` is not empty, the transport trusts the CA
+    /// certificates in it. `ca_pem` takes precedence over `ca_path`, but not over `ca_file`.
     ///
     /// # Errors
-    /// As [`HttpTransport::new`], or `ca_pem` contains no valid certificate.
+    /// Fails in the same cases as [`HttpTransport::new`], and also if `ca_pem` contains no valid certificate.
     pub async fn with_ca_pem(config: Config, ca_pem: &str) -> Result<Self, Error> {
         let (files, ca_pem) = (config.tls.clone(), ca_pem.to_owned());
         let connector = spawn_blocking(move || files.connector(&ca_pem)).await;
@@ -117,7 +117,7 @@ impl HttpTransport {
     /// is the case with Consul.
     ///
     /// # Errors
-    /// As [`HttpTransport::stream`].
+    /// Fails in the same cases as [`HttpTransport::stream`], except that status 404 returns `None`.
     pub async fn events(&self, call: Call) -> Result<Option<Events>, Error> {
         let response = self.send_with_buffered_body(call.with("stream", "")).await?;
         match response.head.headers.get(CONTENT_TYPE) {
@@ -130,7 +130,7 @@ impl HttpTransport {
     /// Sends a request with a streamed body. `length` is its size in bytes, if known.
     ///
     /// # Errors
-    /// As [`Transport::send`].
+    /// Fails in the same cases as [`Transport::send`].
     pub async fn upload(
         &self,
         call: Call,
@@ -152,7 +152,9 @@ impl HttpTransport {
         let mut response = transport.send_with_buffered_body(call).await?;
         let (status, url) = (response.head.status, response.url.clone());
         match response.upgrade.take().filter(|_| status == 101) {
-            Some(upgrade) => Ok(Box::new(TokioIo::new(upgrade.await.map_err(|error| read_error(&url, &error))?))),
+            Some(upgrade) => {
+                Ok(Box::new(TokioIo::new(upgrade.await.map_err(|error| response_read_error(&url, &error))?)))
+            }
             None => Err(Error::from_status(status, &response.read_whole_body().await?.body)),
         }
     }
@@ -257,13 +259,14 @@ fn host_of(address: &str) -> &str {
     address.rsplit_once(':').map_or(address, |(host, _)| host)
 }
 
-/// Connects to `HOST:PORT`. The error message continues Go's "dial".
+/// Connects to `HOST:PORT`. On failure, returns the same message as Go, without Go's leading word "dial".
 async fn dial_tcp(address: &str) -> Result<Box<dyn Stream>, String> {
     let addresses = agent_runtime::resolver::resolve_address(address).await;
     let addresses = addresses.map_err(|_| format!("tcp: lookup {}: no such host", host_of(address)))?;
     let stream = TcpStream::connect(&addresses[..]).await;
     let stream = stream.map_err(|error| format!("tcp {address}: connect: {}", go::io_error(&error)))?;
-    // An upgraded connection may carry keystrokes. If the option cannot be set, they are only delayed.
+    // Send small writes immediately, because an upgraded connection may carry keystrokes. Ignore a failure to set the
+    // option, because it only delays the keystrokes.
     let _ = stream.set_nodelay(true);
     Ok(Box::new(stream))
 }
@@ -276,7 +279,7 @@ async fn send_and_await_headers(
 ) -> io::Result<hyper::Response<Incoming>> {
     let connected = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await;
     let (mut sender, connection) = connected.map_err(io::Error::other)?;
-    // The task ends when the response is read or dropped. Its errors are reported through the response.
+    // The spawned task ends when the response is read or dropped. The task's errors are reported through the response.
     spawn(connection.with_upgrades());
     let response = sender.send_request(request);
     let Some(wait) = wait else { return response.await.map_err(io::Error::other) };
@@ -318,7 +321,7 @@ impl ResponseStream {
     /// [`Error::Transport`] if the connection fails.
     pub async fn chunk(&mut self) -> Result<Option<Bytes>, Error> {
         while let Some(frame) = self.body.frame().await {
-            if let Ok(data) = frame.map_err(|error| read_error(&self.url, &error))?.into_data() {
+            if let Ok(data) = frame.map_err(|error| response_read_error(&self.url, &error))?.into_data() {
                 return Ok(Some(data));
             }
         }
@@ -327,7 +330,7 @@ impl ResponseStream {
 
     async fn read_whole_body(self) -> Result<RawResponse, Error> {
         let body = Limited::new(self.body, RESPONSE_BYTES_MAX).collect().await;
-        Ok(RawResponse { body: body.map_err(|error| read_error(&self.url, &error))?.to_bytes(), ..self.head })
+        Ok(RawResponse { body: body.map_err(|error| response_read_error(&self.url, &error))?.to_bytes(), ..self.head })
     }
 
     async fn require_status_200(self) -> Result<Self, Error> {
@@ -338,7 +341,7 @@ impl ResponseStream {
     }
 }
 
-fn read_error(url: &str, cause: &dyn std::fmt::Display) -> Error {
+fn response_read_error(url: &str, cause: &dyn std::fmt::Display) -> Error {
     Error::Transport(format!("could not read the response from {url}: {cause}"))
 }
 

@@ -77,7 +77,8 @@ pub(super) fn format_failure_lines(rollout: &RolloutDetails) -> Vec<String> {
     lines
 }
 
-/// Lists the first of `count` sites between a heading and a remedy, if there are any.
+/// Formats a heading, up to `FAILED_SITES_SHOWN_MAX` failed sites, and a remedy. `count` is the total number of failed
+/// sites. Returns `None` if `count` is zero.
 fn format_failed_sites(heading: &str, sites: &[FailedSite], count: usize, remedy: &str) -> Option<String> {
     let mut lines = vec![heading.to_owned()];
     lines.extend(sites.iter().take(FAILED_SITES_SHOWN_MAX).map(|site| format!("  {}: {}", site.site, site.reason)));
@@ -97,7 +98,7 @@ fn format_late_failures(rollout: &RolloutDetails) -> Option<String> {
     )
 }
 
-/// Lists the sites that keep the undone revision, if there are any.
+/// Lists the sites that still run the new revision after an undo. Returns `None` if there are no such sites.
 pub(super) fn format_undo_failures(rollout: &RolloutDetails) -> Option<String> {
     format_failed_sites(
         &format!("Sites that cannot return to revision {}, and still run revision {}:", rollout.from, rollout.to),

@@ -13,7 +13,7 @@ use serde_json::json;
 
 use crate::client::Call;
 use crate::command::{COMMAND_DEFAULTS, Command, Failure, GROUP_DEFAULTS, Invocation};
-use crate::fleet::hold::{fetch_hold, format_hold};
+use crate::fleet::hold::{fetch_delivery_hold, format_hold};
 use crate::fleet::site::{FORMAT, only_positional_argument, print, request_json};
 
 const ROLLOUT_PATH: &str = "/v1/fleet/rollout";
@@ -185,7 +185,7 @@ pub fn fetch_rollout_status(run: &Invocation) -> Result<DeliveryStatus, Failure>
 /// Starts a rollout, and shows its progress unless `-detach` is set.
 ///
 /// # Errors
-/// The hub rejected the rollout. The exit code is 2 if the rollout started and then failed.
+/// Fails if the hub rejects the rollout. Also fails, with exit code 2, if the rollout starts and then fails.
 pub fn start(run: &mut Invocation, options: &StartRollout) -> Result<(), Failure> {
     if options.emergency {
         warn_about_waiting_changes(run, !options.stages.is_empty());
@@ -202,7 +202,8 @@ pub fn start(run: &mut Invocation, options: &StartRollout) -> Result<(), Failure
     watch::watch_until_end(run, status)
 }
 
-/// Warns that an emergency also delivers the earlier changes that wait for a window, which its plan does not show.
+/// Warns that an emergency rollout also delivers earlier changes that are still waiting for a maintenance window. The
+/// rollout's plan does not show those changes.
 fn warn_about_waiting_changes(run: &mut Invocation, is_staged: bool) {
     let Ok(DeliveryStatus { stable, rollout: Some(rollout), .. }) = fetch_rollout_status(run) else { return };
     if let Some(wait) = rollout.window_wait.filter(|_| !rollout.phase.is_active()) {
@@ -238,7 +239,7 @@ fn start_stored_revision(run: &mut Invocation) -> Result<(), Failure> {
 fn status(run: &mut Invocation) -> Result<(), Failure> {
     run.reject_positional_args()?;
     let status = fetch_rollout_status(run)?;
-    match (fetch_hold(run)?, run.flags.last("format")) {
+    match (fetch_delivery_hold(run)?, run.flags.last("format")) {
         (Some(hold), _) if run.flags.bool("watch") => return Err(Failure::new(format_hold(&hold))),
         (Some(hold), None | Some("pretty")) => return print(run, &hold, format_hold),
         (Some(hold), Some(_)) => run.eprint_line(&format_hold(&hold)),

@@ -14,7 +14,8 @@ use crate::fleet::site::request_json;
 
 pub(super) fn undo(run: &mut Invocation) -> Result<(), Failure> {
     run.reject_positional_args()?;
-    // The earlier status only improves the message, so a failure to read it must not prevent the undo.
+    // The status before the undo is used only to improve the message, so a failure to read the status must not prevent
+    // the undo.
     let before = fetch_rollout_status(run).ok().and_then(|status| status.rollout);
     let call = Call::new("PUT", format!("{ROLLOUT_PATH}/undo"));
     let status: DeliveryStatus = request_json(run, "undoing the rollout", call)?;
@@ -22,7 +23,8 @@ pub(super) fn undo(run: &mut Invocation) -> Result<(), Failure> {
     let mut lines = match before.filter(|before| after.is_some_and(|after| after.id == before.id)) {
         Some(before) if before.phase == Phase::Undone => vec![describe_repeated_undo(&before)],
         Some(before) => {
-            let effects = describe_side_effects(&before).into_iter().chain(describe_kept_release(run, &before));
+            let effects =
+                describe_side_effects(&before).into_iter().chain(warning_about_retained_release(run, &before));
             [display::format_headline(&status)].into_iter().chain(effects).collect()
         }
         None => vec![display::format_headline(&status)],
@@ -62,8 +64,12 @@ fn describe_side_effects(rollout: &RolloutDetails) -> Vec<String> {
     effects
 }
 
-/// Warns if a complete rollout has delivered a release. Says nothing if the token may not read the revisions.
-fn describe_kept_release(run: &Invocation, RolloutDetails { from, to, phase, .. }: &RolloutDetails) -> Option<String> {
+/// Returns a warning if the rollout was complete and delivered a new release, because nodes keep running that release
+/// after the undo. Returns `None` if the token is not authorized to read the revisions.
+fn warning_about_retained_release(
+    run: &Invocation,
+    RolloutDetails { from, to, phase, .. }: &RolloutDetails,
+) -> Option<String> {
     let releases = |id: RevisionId| {
         let call = Call::get(format!("/v1/fleet/revision/{id}"));
         let revision: Revision = request_json(run, "reading a revision", call).ok()?;

@@ -1,6 +1,7 @@
 //! Shows the progress of a rollout until it ends.
 //!
-//! A terminal shows a table that is redrawn. Any other output gets one line per step, which suits a CI log.
+//! On a terminal, the progress is a table that is redrawn in place. Otherwise, the command prints one line per step,
+//! which suits a CI log.
 
 use std::io::{self, IsTerminal};
 use std::time::Duration;
@@ -36,8 +37,8 @@ impl ProgressDisplay {
             return;
         }
         if self.is_terminal {
-            // Moves the cursor up to the previous text and erases that text. Line wrapping is off, so that the line
-            // count is right.
+            // Move the cursor up to the previous text and erase that text. The text is printed with line wrapping
+            // disabled, so that its line count equals the number of terminal rows.
             let up = "\x1b[A".repeat(self.shown.lines().count());
             run.print_raw(format!("{up}\r\x1b[J\x1b[?7l{}\x1b[?7h\n", crate::terminal::escape_text(&text)).as_bytes());
         } else {

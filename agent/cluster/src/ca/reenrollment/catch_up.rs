@@ -1,6 +1,8 @@
-//! Lets a client agent of a site catch up with rotations that leave its certificate valid.
+//! Lets a site's client agent catch up after a rotation of the gossip key or of the hub's CA. Neither rotation
+//! invalidates the agent's certificate.
 //!
-//! The agent asks its server with a certificate renewal, which stays on the LAN and writes nothing.
+//! The agent learns of a rotation by sending a certificate renewal request to its server. That request stays on the LAN
+//! and causes no write.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -15,13 +17,14 @@ use crate::ca::site_client::{
 };
 use crate::gossip::{GossipHandle, encode_key};
 
-/// How often a running agent compares the hub's CA with the one that it has pinned.
+/// How often a running agent compares the hub's current CA with the pinned CA.
 pub(super) const HUB_CA_CHECK_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 
 impl Reenrollment {
-    /// Stores the server's gossip keys if the agent cannot gossip with its own. Returns whether it has stored them.
+    /// Stores the server's gossip keys if the agent's own keys do not let it gossip with the server. Returns whether
+    /// the keys were stored.
     pub(super) async fn fetch_missed_gossip_keys(&self, server: SocketAddr, gossip: &GossipHandle) -> bool {
-        let Some(renewed) = self.renew_at(server).await else { return false };
+        let Some(renewed) = self.renew_certificate_via_server(server).await else { return false };
         let own = gossip.inspect(|machine| machine.keys().keys().map(encode_key).collect::<Vec<_>>()).await;
         let (own, current) = (own.unwrap_or_default(), &renewed.gossip_keys);
         let (Some(own_primary), Some(primary)) = (own.first(), current.first()) else { return false };
@@ -33,9 +36,12 @@ impl Reenrollment {
         true
     }
 
-    /// Pins the hub's new CA after a rotation. The site's server only gives the hint, and the hub signs the proof.
-    pub(super) async fn follow_hub_ca(&mut self, server: SocketAddr) {
-        let (Some(renewed), Some(device)) = (self.renew_at(server).await, &self.device) else { return };
+    /// Pins the hub's new CA after a rotation. The site's server only reports that the CA has changed. The agent
+    /// accepts the new CA only from a response that the hub has signed.
+    pub(super) async fn pin_rotated_hub_ca(&mut self, server: SocketAddr) {
+        let (Some(renewed), Some(device)) = (self.renew_certificate_via_server(server).await, &self.device) else {
+            return;
+        };
         let Membership { hub, hub_ca, .. } = &device.membership;
         if renewed.hub_cas.get(hub).is_none_or(|fingerprint| *fingerprint == hub_ca.fingerprint()) {
             return;
@@ -46,7 +52,7 @@ impl Reenrollment {
         }
     }
 
-    async fn renew_at(&self, server: SocketAddr) -> Option<Credentials> {
+    async fn renew_certificate_via_server(&self, server: SocketAddr) -> Option<Credentials> {
         self.device.as_ref()?;
         let held = CertificateFile::for_agent(&self.data_dir).load_or_warn().await?;
         renew(&self.env, &self.applicant, [server], &held).await.ok()
@@ -62,7 +68,7 @@ impl Reenrollment {
         let applicant = Applicant { node, domain, hub: &membership.hub, site: Some(&membership.site), key, trust };
         let certificate_key = CertificateKeyPair::of_pem(&held.agent.key)?;
         let connection = ServerConnection::open(&self.env, server).await?;
-        let current = connection.apply_with_key(&self.env, &applicant, certificate_key).await?.membership;
+        let current = connection.apply_for_admission_with_key(&self.env, &applicant, certificate_key).await?.membership;
         let stored = current.clone();
         on_blocking_thread(&self.data_dir, move |data_dir| store_credentials(data_dir, Some(&stored), None)).await?;
         Ok(current)

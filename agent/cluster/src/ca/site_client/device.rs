@@ -35,7 +35,7 @@ pub enum StorageError {
     Thread(#[from] tokio::task::JoinError),
 }
 
-/// The site that a device belongs to, as the hub has confirmed.
+/// A device's membership in a site, as confirmed by the hub.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(in crate::ca) struct Membership {
@@ -44,18 +44,19 @@ pub(in crate::ca) struct Membership {
     #[serde(rename = "HubCA")]
     pub hub_ca: PinnedCa,
     pub site: String,
-    /// The server that relayed the confirmation. It is tried even if multicast DNS finds nothing.
+    /// The server that relayed the hub's confirmation. The agent tries this server even if multicast DNS finds no
+    /// servers.
     pub server: SocketAddr,
 }
 
-/// A device that has joined a site through the hub, or waits for approval.
+/// A device that has joined a site through the hub, or is waiting for approval.
 pub struct Device {
     pub(in crate::ca) key: CertificateKeyPair,
     pub(in crate::ca) membership: Membership,
 }
 
 impl Device {
-    /// Loads the device. Returns `None` if the agent has not joined a site through the hub. Blocks.
+    /// Loads the device. Returns `None` if the agent has not joined a site through the hub. Performs blocking I/O.
     ///
     /// # Errors
     /// A file is unreadable or damaged.
@@ -78,7 +79,8 @@ impl Device {
     }
 }
 
-/// The public key in the form that applications have: the curve point, with which its DER encoding ends.
+/// Returns the public key in the form used in an `Application`. That form is the curve point, which is the last part of
+/// the key's DER encoding.
 pub(super) fn public_key(key: &CertificateKeyPair) -> Vec<u8> {
     let mut der = key.public_key_der();
     der.split_off(der.len().saturating_sub(DEVICE_KEY_BYTES))
@@ -120,15 +122,15 @@ impl DeviceFiles {
     pub fn remove_unused_key(&self) -> Result<(), StorageError> {
         if read(&self.membership)?.is_none() {
             mirrored::remove(&self.key).map_err(|error| StorageError::Write { path: self.key.clone(), error })?;
-            // This fails if the directory has other files, which must stay.
+            // Ignore the error: the removal fails if the directory contains other files, and those must stay.
             let _ = std::fs::remove_dir(&self.directory);
         }
         Ok(())
     }
 }
 
-/// Stores the result of an enrollment. The certificate comes last: while it is missing or from another CA, the agent
-/// enrolls again.
+/// Stores the result of an enrollment. The certificate is written last, so that an interrupted enrollment is repeated:
+/// the agent enrolls again while its certificate is missing or from another CA.
 pub(in crate::ca) fn store_credentials(
     data_dir: &Path,
     membership: Option<&Membership>,

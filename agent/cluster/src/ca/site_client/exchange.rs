@@ -1,4 +1,4 @@
-//! Sends one application to one server, and verifies the hub's decision.
+//! Sends a device's application for admission to one server, and verifies the hub's decision.
 //!
 //! The server is not authenticated when the application is sent, so the application contains no secret. The hub's
 //! signature covers the server's certificate, and so authenticates the connection on which the response arrives.
@@ -28,10 +28,11 @@ use crate::rpc::{CallError, enroll};
 /// The time limit for connecting to one server.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The maximum length of a reason from an unauthenticated server.
+/// The maximum length of an error message from an unauthenticated server.
 const REASON_CHARACTERS_MAX: usize = 400;
 
-/// The payload of an `Enrol` request with an application. A server of version 0.7 cannot decode it.
+/// The payload of an `Enrol` request that contains an application for admission. A server running lictor 0.7 cannot
+/// decode this payload.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct LanRequest {
@@ -51,16 +52,17 @@ pub struct LanResponse {
     pub enrollment: Option<EnrollResponse>,
 }
 
-/// What authenticates the hub.
+/// The CA against which the device authenticates the hub.
 #[derive(Clone, Copy)]
 pub(in crate::ca) enum HubTrust<'a> {
-    /// The CA whose digest is in this invitation. The application also proves the invitation.
+    /// The CA whose digest is in this invitation. The device's application then also proves possession of the
+    /// invitation.
     Invitation(&'a Invitation),
     /// The CA that the device has stored.
     Pinned(&'a PinnedCa),
 }
 
-/// The device that applies.
+/// The device that applies for admission to a site.
 pub(in crate::ca) struct Applicant<'a> {
     pub node: &'a str,
     pub domain: &'a str,
@@ -78,14 +80,14 @@ pub(in crate::ca) struct Answer {
     pub credentials: Option<Credentials>,
 }
 
-/// Why there is no signed decision. The reasons are not authenticated.
+/// Why an application got no signed decision from the hub. The messages in the variants are not authenticated.
 #[derive(Debug, thiserror::Error)]
 pub(in crate::ca) enum ApplyError {
     #[error("{0}")]
     Unreachable(String),
     #[error("{0}")]
     NotRelayed(String),
-    /// The hub may have recorded the application.
+    /// No usable decision was received, but the hub may have recorded the application.
     #[error("{0}")]
     Unconfirmed(String),
     #[error("{0}")]
@@ -94,19 +96,19 @@ pub(in crate::ca) enum ApplyError {
     Pending,
 }
 
-fn printable(reason: &str) -> String {
+fn sanitize_reason(reason: &str) -> String {
     reason.chars().filter(|character| !character.is_control()).take(REASON_CHARACTERS_MAX).collect()
 }
 
 fn not_relayed(cause: impl ToString) -> ApplyError {
-    ApplyError::NotRelayed(printable(&cause.to_string()))
+    ApplyError::NotRelayed(sanitize_reason(&cause.to_string()))
 }
 
 fn unconfirmed(cause: impl ToString) -> ApplyError {
-    ApplyError::Unconfirmed(printable(&cause.to_string()))
+    ApplyError::Unconfirmed(sanitize_reason(&cause.to_string()))
 }
 
-/// Returns the datacenter of which a certificate with these names identifies a server.
+/// If `names` are those of a server certificate, returns the server's datacenter.
 fn server_datacenter(names: &[String], domain: &str, expected: &str) -> Option<String> {
     match Principal::of(names.iter().map(|name| Name::from(&**name)), domain, expected) {
         Principal::Server { datacenter, .. } => Some(datacenter),
@@ -135,15 +137,16 @@ impl ServerConnection {
 
     /// Whether one of the CAs in the PEM text has issued the server's certificate, directly or by cross-signing.
     pub fn has_certificate_from(&self, cas: &str) -> bool {
-        leads_to_any_ca(&self.chain, cas)
+        chains_to_any_ca(&self.chain, cas)
     }
 
     pub async fn apply(self, env: &Env, applicant: &Applicant<'_>) -> Result<Answer, ApplyError> {
-        self.apply_with_key(env, applicant, CertificateKeyPair::generate().map_err(not_relayed)?).await
+        self.apply_for_admission_with_key(env, applicant, CertificateKeyPair::generate().map_err(not_relayed)?).await
     }
 
-    /// Applies for a certificate with this key. The site's record of the node stays unchanged if it has the same key.
-    pub async fn apply_with_key(
+    /// Applies for a certificate for `key`. If the site has already recorded that key for the node, the node's record
+    /// stays unchanged.
+    pub async fn apply_for_admission_with_key(
         self,
         env: &Env,
         applicant: &Applicant<'_>,
@@ -159,14 +162,14 @@ impl ServerConnection {
             Outcome::Pending(Some(signature)) => (signature, None),
             Outcome::Pending(None) => return Err(ApplyError::Pending),
             Outcome::Removed(reason) | Outcome::Rejected(reason) => {
-                return Err(ApplyError::Rejected(printable(&reason)));
+                return Err(ApplyError::Rejected(sanitize_reason(&reason)));
             }
             Outcome::NotRelayed(reason) => return Err(not_relayed(reason)),
             Outcome::Unknown(reason) => return Err(unconfirmed(reason)),
         };
         let hub_ca = applicant.verify(&application.statement(enrollment.is_some()), &signature)?;
         let credentials = enrollment.map(|response| credentials_from_response(response, &key));
-        if credentials.as_ref().is_some_and(|issued| !leads_to_any_ca(&chain, &issued.agent.authority)) {
+        if credentials.as_ref().is_some_and(|issued| !chains_to_any_ca(&chain, &issued.agent.authority)) {
             return Err(unconfirmed("the server's own certificate is not from the site's built-in CA"));
         }
         let membership = Membership { hub: application.hub, hub_ca, site: application.site, server: address };
@@ -174,13 +177,13 @@ impl ServerConnection {
     }
 }
 
-fn leads_to_any_ca(chain: &[CertificateDer<'_>], cas: &str) -> bool {
+fn chains_to_any_ca(chain: &[CertificateDer<'_>], cas: &str) -> bool {
     CertificateDer::pem_slice_iter(cas.as_bytes()).flatten().any(|ca| verify_ignoring_dates(&ca, chain).is_ok())
 }
 
 async fn send(stream: Box<dyn Stream>, request: &LanRequest) -> Result<LanResponse, ApplyError> {
     match enroll(stream, serde_json::to_vec(request).map_err(not_relayed)?.into()).await {
-        // The decoder's error could quote a gossip key.
+        // Discard the decoder's error, because its message could quote a gossip key.
         Ok(response) => serde_json::from_slice(&response).map_err(|_| unconfirmed("the response is malformed")),
         Err(CallError::Refused(reason)) => Err(not_relayed(format!(
             "the server cannot relay applications to its hub: upgrade the site's servers to lictor 0.8 ({reason})"
@@ -248,7 +251,7 @@ mod tests {
 
     const VALIDITY: Validity = Validity { from_ms: 1_000_000, until_ms: 2_000_000 };
 
-    fn signed_by(ca: &CertificateWithKey, is_server: bool, datacenter: &str) -> HubSignature {
+    fn sign_test_statement(ca: &CertificateWithKey, is_server: bool, datacenter: &str) -> HubSignature {
         let signer = SigningCa::read(ca.certificate.as_bytes(), ca.key.as_bytes()).unwrap();
         let leaf = signer.issue(&agent_certificate_names("n1", is_server, datacenter, "consul"), VALIDITY).unwrap();
         let tls = WanTls::from_pem(&leaf.certificate, &leaf.key, &ca.certificate).unwrap();
@@ -257,14 +260,18 @@ mod tests {
     }
 
     #[test]
-    fn only_a_server_of_the_hub_can_sign_a_decision() {
+    fn a_hub_signature_is_accepted_only_from_a_server_of_the_hub() {
         let [ours, other] = ["ours", "other"].map(|name| create_ca(name, &[], VALIDITY).unwrap());
         let pinned = PinnedCa::new(&CertificateDer::from_pem_slice(ours.certificate.as_bytes()).unwrap());
         let (key, trust) = (CertificateKeyPair::generate().unwrap(), HubTrust::Pinned(&pinned));
         let applicant = Applicant { node: "till", domain: "consul", hub: "hub", site: None, key: &key, trust };
-        assert_eq!(applicant.verify(b"statement", &signed_by(&ours, true, "hub")).unwrap(), pinned);
-        assert!(applicant.verify(b"another statement", &signed_by(&ours, true, "hub")).is_err());
-        for forged in [signed_by(&other, true, "hub"), signed_by(&ours, false, "hub"), signed_by(&ours, true, "shop")] {
+        assert_eq!(applicant.verify(b"statement", &sign_test_statement(&ours, true, "hub")).unwrap(), pinned);
+        assert!(applicant.verify(b"another statement", &sign_test_statement(&ours, true, "hub")).is_err());
+        for forged in [
+            sign_test_statement(&other, true, "hub"),
+            sign_test_statement(&ours, false, "hub"),
+            sign_test_statement(&ours, true, "shop"),
+        ] {
             assert!(applicant.verify(b"statement", &forged).is_err());
         }
     }

@@ -5,7 +5,8 @@
 //! exchange.rs  one application to one server
 //! ```
 //!
-//! [`super::reenrollment`] applies again with only the device key.
+//! When the agent must enroll again, [`super::reenrollment`] authenticates with the device key and needs no site
+//! invitation.
 
 mod device;
 mod exchange;
@@ -24,7 +25,8 @@ pub use exchange::{LanRequest, LanResponse};
 
 use device::DeviceFiles;
 
-/// The maximum number of servers that are tried in one attempt. Any host on the LAN can claim to be a server.
+/// The maximum number of servers that are tried in one attempt. The number is limited because any host on the LAN can
+/// claim to be a server.
 pub(super) const SERVERS_MAX: usize = 16;
 
 /// A client agent's request to join a site.
@@ -47,7 +49,8 @@ pub struct JoinRequest<'a> {
 pub struct Joined {
     /// The name of the site, which is the agent's datacenter.
     pub site: String,
-    /// Whether the device waits for `site approve`. The agent then gets its certificate by itself.
+    /// Whether the device is waiting for `site approve`. After the approval, the agent gets its certificate
+    /// automatically.
     pub is_pending: bool,
     /// The fingerprint of the device key, as `site read` shows it.
     pub fingerprint: String,
@@ -71,7 +74,7 @@ pub enum JoinError {
     /// The hub or the site has rejected the device, for this reason.
     #[error("the client agent was rejected: {0}")]
     Rejected(String),
-    /// No server has relayed the application. The text has each server's reason.
+    /// No server has relayed the device's application to the hub. The string lists the error from each server.
     #[error("could not apply to the hub: {0}")]
     Unreachable(String),
     /// The hub may have recorded the device, so the device key stays in the data directory for the next attempt.
@@ -79,18 +82,19 @@ pub enum JoinError {
     Unconfirmed(String),
 }
 
-/// Applies to `servers` in turn, and stores all that the agent needs in the data directory. The invitation is not
-/// stored. The call can be repeated, also after a power cut.
+/// Applies for admission through `servers` in turn, and stores everything that the agent needs in the data directory.
+/// The invitation is not stored. The call can be repeated, even after a power cut.
 ///
 /// # Errors
-/// See [`JoinError`]. No new file remains, unless the hub may have recorded the device.
+/// See [`JoinError`]. A failed call leaves no new file behind, except when the hub may have recorded the device.
 pub async fn join(env: &Env, request: JoinRequest<'_>, servers: &[SocketAddr]) -> Result<Joined, JoinError> {
     let JoinRequest { node, domain, invitation, site, data_dir } = request;
     if !invitation.is_site {
         return Err(JoinError::NotForSites);
     }
     check_node_name(node)?;
-    // The key must be durable before the hub learns it. Otherwise a power cut would leave the name taken by a lost key.
+    // Store the key durably before sending it to the hub. Otherwise a power cut could lose the key while the hub still
+    // reserves the node name for it.
     let (key, is_new) = on_blocking_thread(data_dir, |data_dir| DeviceFiles::of(data_dir).load_or_create_key()).await?;
     let (hub, site) = (invitation.datacenter.as_str(), site.map(str::to_ascii_lowercase));
     let applicant =
@@ -114,7 +118,8 @@ pub async fn join(env: &Env, request: JoinRequest<'_>, servers: &[SocketAddr]) -
     Ok(joined)
 }
 
-/// Continues after a rejection, which may come from an impostor.
+/// Tries each server until one returns the hub's signed decision. A rejection does not end the loop, because it may
+/// come from an impostor.
 async fn apply_to_any_server(
     env: &Env,
     applicant: &Applicant<'_>,

@@ -1,6 +1,6 @@
 //! Server health and autopilot settings, shared by the autopilot loop and the API.
 //!
-//! A report combines the loop's history with the current Raft and gossip state.
+//! A health report combines the autopilot loop's health history with the current Raft and gossip state.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,7 +15,8 @@ use parking_lot::Mutex;
 /// The autopilot settings and the leader's last health assessment of each server.
 #[derive(Debug)]
 pub struct ServerHealth {
-    /// The configuration that applies until the first leader stores it in the replicated state.
+    /// The initial autopilot configuration. It applies until the first leader stores a configuration in the replicated
+    /// state.
     initial: AutopilotConfig,
     /// This server's heartbeat interval.
     heartbeat: Duration,
@@ -42,8 +43,8 @@ impl ServerHealth {
     /// The effective settings for the autopilot rules.
     pub fn settings(&self, state: &State) -> Settings {
         let settings = Settings::from(self.config(state));
-        // Servers send nothing between heartbeats, so a threshold below 2 intervals would mark healthy servers as
-        // unhealthy.
+        // Raise the last-contact threshold to at least 2 heartbeat intervals. Servers send nothing between heartbeats,
+        // so a lower threshold would mark healthy servers as unhealthy.
         Settings { last_contact_max: settings.last_contact_max.max(2 * self.heartbeat), ..settings }
     }
 

@@ -9,7 +9,7 @@ use super::Deps;
 use crate::gossip::{Roster, roster};
 use crate::leader::propose;
 
-/// Updates the view of the agents that block a requested level. On the leader, also raises the level once no agent
+/// Updates the record of which agents block a requested level. On the leader, also raises the level once no agent
 /// blocks it.
 pub(super) async fn update_feature_level(deps: &Deps, roster: &Roster, leads: bool) {
     let wish = deps.levels.pending_level();
@@ -33,7 +33,7 @@ pub(super) async fn update_feature_level(deps: &Deps, roster: &Roster, leads: bo
             );
         }
     }
-    deps.levels.set_view(view);
+    deps.levels.set_agent_levels_view(view);
 }
 
 /// Logs one warning for each server whose version is too old to be added to the cluster.

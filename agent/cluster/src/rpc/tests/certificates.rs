@@ -113,7 +113,7 @@ async fn the_ca_is_rotated_without_interrupting_requests() {
 }
 
 #[tokio::test]
-async fn a_server_waiting_for_the_built_in_ca_uses_no_plaintext_connections() {
+async fn a_server_neither_accepts_nor_opens_plaintext_connections_while_waiting_for_the_built_in_ca() {
     let waiting =
         AgentTlsSettings { is_server: true, verify_incoming: true, verify_outgoing: true, ..Default::default() };
     let waiting = identity_with_tls(&load_agent_tls(&waiting).await);
@@ -132,7 +132,7 @@ async fn a_server_waiting_for_the_built_in_ca_uses_no_plaintext_connections() {
 }
 
 #[tokio::test]
-async fn client_certificates_cannot_act_as_servers_even_with_verify_server_hostname_off() {
+async fn a_client_cannot_impersonate_a_server_even_if_verify_server_hostname_is_off() {
     let files = Files::new();
     files.write_certificate("client", &files.issue("spiffe://consul/agent/client/dc/dc1/id/n"));
     let server = identity_with_tls(
@@ -149,7 +149,7 @@ async fn client_certificates_cannot_act_as_servers_even_with_verify_server_hostn
 }
 
 #[tokio::test]
-async fn reloading_invalid_files_keeps_the_current_certificates() {
+async fn the_current_certificates_stay_in_use_if_a_reload_finds_invalid_files() {
     let files = Files::new();
     files.write_certificate("old", &files.issue_until("localhost", 1000));
     let good = tls_settings(&files, "leaf");

@@ -77,7 +77,7 @@ async fn invalid_frames_close_the_connection() {
 }
 
 #[tokio::test]
-async fn the_server_replies_with_its_own_protocol_version_if_the_peer_uses_another() {
+async fn the_server_replies_with_its_own_protocol_version_after_a_version_mismatch() {
     let (address, counts) = start_echo_server(EchoHandlers::default()).await;
     let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
     stream.write_all(b"lictor\n\x03").await.unwrap();
@@ -108,13 +108,13 @@ async fn no_request_is_sent_to_a_server_with_another_protocol_version() {
 #[tokio::test]
 async fn the_server_closes_a_connection_that_uses_an_unknown_protocol() {
     let (address, counts) = start_echo_server(EchoHandlers::default()).await;
-    // A port probe does not count as a rejection.
+    // Connect and disconnect, as a port probe does. The server must not count this as a rejection.
     drop(tokio::net::TcpStream::connect(address).await.unwrap());
     for garbage in [b"GET / HTTP/1.1\r\n\r\n".as_slice(), &[0xff; 4096]] {
         let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
         stream.write_all(garbage).await.unwrap();
         let mut answer = Vec::new();
-        // The connection may end with EOF or a reset.
+        // Ignore the result, because the connection may end with either EOF or a reset.
         let _ = stream.read_to_end(&mut answer).await;
     }
     while counts.refused.load(Ordering::Relaxed) < 2 {
@@ -136,7 +136,7 @@ async fn a_request_that_is_too_large_is_not_sent() {
 }
 
 #[tokio::test]
-async fn a_refused_connection_fails_immediately_and_backs_off() {
+async fn a_request_fails_immediately_if_the_connection_is_refused_and_the_pool_backs_off() {
     // A port that the OS never assigns.
     let closed = "127.0.0.1:1".parse().unwrap();
     let pool = client_pool();
@@ -149,7 +149,7 @@ async fn a_refused_connection_fails_immediately_and_backs_off() {
 }
 
 #[tokio::test]
-async fn a_peer_that_accepts_but_never_responds_times_out() {
+async fn a_request_times_out_if_the_peer_accepts_the_connection_but_never_responds() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let silent = tokio::spawn(async move {
@@ -170,7 +170,7 @@ async fn a_peer_that_accepts_but_never_responds_times_out() {
 }
 
 #[tokio::test]
-async fn a_peer_that_goes_silent_after_the_handshake_times_out() {
+async fn a_request_times_out_if_the_peer_goes_silent_after_the_handshake() {
     let (address, _) = start_echo_server(EchoHandlers::default()).await;
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let between = listener.local_addr().unwrap();
@@ -200,7 +200,7 @@ async fn a_peer_that_goes_silent_after_the_handshake_times_out() {
 
 /// Before the handshake, a peer may send only one small request.
 #[tokio::test]
-async fn only_a_small_handshake_is_accepted_from_an_unidentified_peer() {
+async fn an_unidentified_peer_may_send_only_a_small_handshake() {
     let (address, counts) = start_echo_server(EchoHandlers::default()).await;
     let cases = [
         (FrameKind::Whole, vec![9; 100]),
@@ -227,7 +227,7 @@ async fn a_peer_that_sends_no_handshake_is_disconnected() {
     silent.write_all(&PREAMBLE[..7]).await.unwrap();
     tokio::time::pause();
     let mut answer = Vec::new();
-    // The connection may end with EOF or a reset.
+    // Ignore the result, because the connection may end with either EOF or a reset.
     let _ = silent.read_to_end(&mut answer).await;
     while counts.refused.load(Ordering::Relaxed) == 0 {
         tokio::task::yield_now().await;

@@ -8,7 +8,7 @@ use agent_core::wan::cache::{CacheKey, CacheValue, Protocol};
 use tokio::time::timeout;
 
 use crate::rpc::frame::{DnsAnswer, DnsQuestion};
-use crate::wan::remote::DNS_DENIED;
+use crate::wan::remote::DENIED_DNS_ANSWER;
 use crate::wan::{RemoteError, Wan};
 
 /// A DNS query for another datacenter.
@@ -32,7 +32,8 @@ impl Wan {
     /// Sends a DNS query to another datacenter. Returns the last cached answer while that datacenter is unreachable.
     ///
     /// # Errors
-    /// [`RemoteError`].
+    /// Returns a [`RemoteError`] if the datacenter is unknown, or if there is no usable answer from a server or from
+    /// the cache.
     pub async fn cached_dns(self: &Arc<Self>, query: RemoteDnsQuery) -> Result<DnsAnswer, RemoteError> {
         let Some(cache_key) = &query.cache_key else {
             return self.query_remote_dns(&query.datacenter, &query.question, &query.token).await;
@@ -62,7 +63,7 @@ impl Wan {
     async fn refresh_answer(self: Arc<Self>, query: RemoteDnsQuery, key: CacheKey) -> Result<DnsAnswer, RemoteError> {
         let result = self.query_remote_dns(&query.datacenter, &query.question, &query.token).await;
         match &result {
-            Ok(answer) if *answer == DNS_DENIED => self.evict_token(&query.datacenter, &query.token),
+            Ok(answer) if *answer == DENIED_DNS_ANSWER => self.evict_token(&query.datacenter, &query.token),
             Ok(DnsAnswer { head, packet }) => {
                 let bytes = postcard::to_allocvec(&(head, &packet[..])).expect("strings and bytes can be serialized");
                 let fingerprint = Some(*(query.fingerprint)(packet).as_bytes());

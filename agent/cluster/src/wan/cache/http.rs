@@ -25,11 +25,12 @@ const PERSISTED_ROUTES: [&str; 9] = [
 ];
 
 impl Wan {
-    /// Forwards a read and caches its response under `query`. If the read `allows_stale` and the datacenter is
+    /// Forwards a read and caches its response under `query`. If `allows_stale` is set and the datacenter is
     /// unreachable, returns the cached response.
     ///
     /// # Errors
-    /// [`RemoteError`].
+    /// Returns a [`RemoteError`] if the datacenter is unknown, or if no server responds and no cached response can be
+    /// used. Also fails for a request that came over a site connection, because such a request is not forwarded again.
     pub async fn cached_http(
         &self,
         datacenter: &str,
@@ -45,11 +46,13 @@ impl Wan {
             Ok(response) if response.status == StatusCode::FORBIDDEN => {
                 self.cache.update(|cache, now| cache.evict(now, &key))
             }
-            // A server that is behind after a power cut rejects even stale reads.
+            // The remote server has no leader, so fall back to the cache. This can happen even for a stale read: a
+            // server rejects such reads while its state lags after a power cut.
             Ok(response) if lacks_leader(response) => return stale().map_or(result, Ok),
             Ok(response) => self.cache_http_response(datacenter, request, query, response),
             Err(RemoteError::NoPath) => self.evict_nonexistent_datacenter(datacenter),
-            // The datacenter may have been removed while the request was in flight.
+            // Use the cache only if the datacenter may still exist. It may have been removed while the request was in
+            // flight.
             Err(RemoteError::NoResponse(_)) => {
                 return stale().filter(|_| self.datacenter_may_exist(datacenter)).map_or(result, Ok);
             }

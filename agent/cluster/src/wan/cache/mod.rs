@@ -1,5 +1,5 @@
-//! Serves the last responses of unreachable datacenters, also after a restart. The rules are in
-//! [`agent_core::wan::cache`].
+//! Serves the last cached responses of unreachable datacenters, even after this server restarts. The caching rules are
+//! in [`agent_core::wan::cache`].
 
 mod dns;
 mod file;
@@ -84,8 +84,8 @@ impl SharedRemoteCache {
             .collect()
     }
 
-    /// Evicts a datacenter of the WAN pool from the cache. Returns whether the datacenter was known. A site with the
-    /// same name is not affected.
+    /// Evicts a datacenter from the cache if that datacenter belongs to the WAN pool. Returns whether the datacenter
+    /// was known. A fleet site with the same name is not affected.
     pub fn remove_pool_datacenter(&self, name: &str) -> bool {
         self.datacenter_link_kind(name) == Some(DatacenterLinkKind::Pool)
             && self.update(|cache, now| cache.remove_datacenter(now, name))

@@ -24,7 +24,7 @@ use super::inbound::{self, RemoteEnd};
 use crate::ServerError;
 use crate::wan::exchange::{Challenge, read_up_to, split_message, write};
 use crate::wan::links::Links;
-use crate::wan::site_connections::ServeSite;
+use crate::wan::site_connections::ServeSiteFuture;
 use crate::wan::trust::verify_against_pinned_ca;
 
 const HELLO_BYTES_MAX: usize = 4 << 10;
@@ -41,14 +41,14 @@ const REJECTION_READ_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) struct AcceptedSite {
     name: String,
     ca: PinnedCa,
-    /// The digest of the hub's CA that the handshake gives to the site.
+    /// The digest of the hub's CA, as sent to the site in the handshake.
     hub_ca: Digest,
-    /// The labels in the ticket that the handshake gives to the site.
+    /// The labels in the site's ticket, as sent in the handshake.
     labels: Labels,
-    /// The addresses of the hub's servers that the handshake gives to the site.
+    /// The addresses of the hub's servers, as sent to the site in the handshake.
     servers: Vec<SocketAddr>,
-    /// The details of the connection; `None` while the device waits for approval. They are boxed, because the future
-    /// that serves the connection keeps the space of its arguments.
+    /// The details of the connection; `None` while the device waits for approval. They are boxed to save memory: the
+    /// future that serves the connection keeps space for its arguments until the connection ends.
     presence: Option<Box<ConnectionDetails>>,
 }
 
@@ -92,7 +92,7 @@ pub(super) async fn handshake(
             let _ = stream.read(&mut [0]).await;
         }
     };
-    // A site that has not received the decision closes the connection.
+    // Ignore a timeout, because the site closes the connection if it does not receive the decision.
     let _ = timeout(REJECTION_READ_TIMEOUT, sending).await;
     admitted.map_err(|error| format!("site {:.63}: {error}", hello.site.escape_debug().to_string()))
 }
@@ -108,17 +108,17 @@ async fn admit(
     if !is_valid_name(name) || !hello.server.is_valid() {
         return Err(Rejection::Malformed.into());
     }
-    // Waiting for a leader would only keep the site from trying another server.
+    // Fail at once, because waiting for a leader would only keep the site from trying another server.
     if fleet.is_isolated() {
         return Err(ServerError::Read(ReadError::NoLeader).into());
     }
-    // A lagging server may not know about a removal.
+    // Catch up with the leader first, because a lagging server may not know that the site was removed.
     fleet.server().barrier().await?;
     let ca = fleet.authenticate(uplink, hello).ok_or(Rejection::Certificate)?;
     let reserved = [&fleet.identity.datacenter, &fleet.deps.access.settings.primary];
     let is_name_reserved = reserved.contains(&name) || links.is_pool_datacenter(name);
     let is_admitted = fleet.register(Applicant { hello, ca: &ca, address: uplink.address(), is_name_reserved }).await?;
-    let ca = Box::pin(fleet.follow_site_ca(uplink, hello, ca)).await?;
+    let ca = Box::pin(fleet.pin_rotated_site_ca(uplink, hello, ca)).await?;
     if !is_admitted {
         return Ok(AcceptedSite {
             name: name.clone(),
@@ -166,8 +166,9 @@ fn build_welcome(fleet: &Fleet, site: &AcceptedSite) -> Welcome {
 }
 
 impl Fleet {
-    /// Returns the CA that authenticates a connection for the claimed site name: the site's registered CA, or else the
-    /// former CA by which the hub knows the device, or else the CA that the connection presents.
+    /// Returns the CA that authenticates the connection as the site named in `hello`. Tries the site's registered CA
+    /// first, and then the CA that the device presents. If the hub knows the device by an earlier CA, and that earlier
+    /// CA has cross-signed the presented CA, returns the earlier CA.
     fn authenticate(&self, uplink: &Uplink, hello: &Hello) -> Option<PinnedCa> {
         let registered = self.site(&hello.site).and_then(|site| site.device.clone());
         let presented = uplink.chain.iter().find(|certificate| Digest::of(certificate) == hello.ca);
@@ -177,7 +178,7 @@ impl Fleet {
             let validity = verify_against_pinned_ca(&ca.der(), &uplink.chain, &hello.site, &self.identity).ok()?;
             Some((ca, is_external, validity))
         })?;
-        let former = (!is_external).then(|| self.known_predecessor(uplink, hello, &ca)).flatten();
+        let former = (!is_external).then(|| self.known_predecessor_ca(uplink, hello, &ca)).flatten();
         // Check the validity period only for an external CA. A site's own CA relies on the site's clock, which may be
         // wrong.
         (!is_external || validity.contains(&self.env.clock.wall_ms())).then(|| former.unwrap_or(ca))
@@ -191,7 +192,7 @@ impl Fleet {
                 Decision::Accept => return Ok(true),
                 Decision::Wait => return Ok(false),
                 Decision::Write(_) if turn.is_none() => turn = Some(self.admissions.lock().await),
-                Decision::Write(ops) => _ = self.server().write_documents(self.with_history(ops)).await?,
+                Decision::Write(ops) => _ = self.server().write_documents(self.append_history_ops(ops)).await?,
             }
         }
     }
@@ -199,8 +200,8 @@ impl Fleet {
 
 impl AcceptedSite {
     /// Returns a future that serves the connection until the connection ends or the device's record changes.
-    pub fn serve(self, fleet: Arc<Fleet>, links: Arc<Links>, mut uplink: Uplink) -> ServeSite {
-        // Only the handshake needs the site's certificates, which take about 1 kB.
+    pub fn serve(self, fleet: Arc<Fleet>, links: Arc<Links>, mut uplink: Uplink) -> ServeSiteFuture {
+        // Free the site's certificates, which take about 1 kB. Only the handshake needs them.
         uplink.chain = Arc::default();
         let span = info_span!("site_connection", site = self.name);
         Box::pin(self.serve_connection(fleet, links, uplink).instrument(span))
@@ -213,7 +214,8 @@ impl AcceptedSite {
         };
         tracing::info!(site = name, address = %uplink.address(), "site connected");
         let _registration = fleet.connections.add_local(&name, &uplink, *presence);
-        // Another server may have announced this site during the handshake.
+        // Check for a duplicate connection, because another server may have announced its own connection to this site
+        // during the handshake.
         let check_duplicate = async {
             Box::pin(fleet.close_if_duplicate(&name)).await;
             std::future::pending().await

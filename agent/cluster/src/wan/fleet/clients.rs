@@ -1,5 +1,5 @@
-//! Carries the applications of a site's client agents to the hub, and the hub's revocations to the site. The rules are
-//! in [`agent_core::fleet::clients`].
+//! Relays applications to the hub, and delivers the hub's revocations to the site. An application is a client agent's
+//! request to join a site. The rules are in [`agent_core::fleet::clients`].
 
 use std::convert::Infallible;
 use std::io;
@@ -29,12 +29,12 @@ use super::quota::with_transfer_timeout;
 use crate::ServerError;
 use crate::wan::exchange::{read_up_to, write};
 
-/// The timeout for the hub's decision. It ends before the client agent stops waiting.
+/// The timeout for the hub's decision. It is shorter than the time that the client agent waits for a response.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(12);
 
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
 
-/// The backoff after a site has not confirmed a revocation.
+/// The backoff between attempts to deliver a revocation that the site has not confirmed.
 const REVOCATION_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(3600));
 
 /// Why a site's server does not relay an application.
@@ -64,7 +64,8 @@ enum AdmitError {
     Signing(String),
 }
 
-/// Sends a ping with a trailer, and decodes the trailer of the response. Version 0.7 responds without one.
+/// Sends a ping with `request` appended as a trailer, and decodes the trailer of the response. Returns `None` if the
+/// response has no trailer, which is the case if the remote server runs version 0.7.
 async fn exchange<T: DeserializeOwned>(mut stream: Box<dyn Stream>, request: &[u8]) -> io::Result<Option<T>> {
     write(&mut stream, &SiteRequest::Ping, request).await?;
     // The response to a ping is encoded as zero bytes, so the whole message is the trailer.
@@ -76,9 +77,10 @@ impl Fleet {
         self.endpoint.borrow().as_ref().map(|(_, tls)| Arc::clone(tls))
     }
 
-    /// On a site: asks the hub about an application from the LAN.
+    /// On a site: relays a client agent's request to join the site. Returns the hub's decision, or the reason why no
+    /// decision was received.
     pub async fn relay_application(&self, application: &Application) -> Outcome {
-        if let Err(error) = self.check_relay(application) {
+        if let Err(error) = self.check_can_relay_application(application) {
             return Outcome::NotRelayed(error.to_string());
         }
         let (hub, request) = (&application.hub, RelayedApplication { client_application: application.clone() });
@@ -98,7 +100,7 @@ impl Fleet {
         outcome
     }
 
-    fn check_relay(&self, application: &Application) -> Result<(), RelayError> {
+    fn check_can_relay_application(&self, application: &Application) -> Result<(), RelayError> {
         let Application { hub, site, node, server, .. } = application;
         if *site != self.identity.datacenter || !self.hubs().contains(hub) {
             return Err(RelayError::OtherSite { hub: hub.clone(), site: site.clone() });
@@ -125,7 +127,7 @@ impl Fleet {
         }
     }
 
-    /// On a hub: decides on an application that `site` has relayed.
+    /// On a hub: decides on a client agent's join request, which `site` has relayed.
     pub(super) async fn answer_application(&self, site: &str, application: &Application) -> Outcome {
         match self.admit_client(site, application).await {
             Ok(outcome) => outcome,
@@ -136,7 +138,7 @@ impl Fleet {
     }
 
     async fn admit_client(&self, site: &str, application: &Application) -> Result<Outcome, AdmitError> {
-        // A lagging server may not know about a removal.
+        // Catch up with the leader first, because a lagging server may not know about a removal.
         self.server().barrier().await?;
         let (mut turn, mut is_new) = (None, false);
         let is_admitted = loop {
@@ -144,7 +146,7 @@ impl Fleet {
                 Decision::Accept => break true,
                 Decision::Wait => break false,
                 Decision::Write(_) if turn.is_none() => turn = Some(self.admissions.lock().await),
-                Decision::Write(ops) => is_new = self.server().write_documents(self.with_history(ops)).await?,
+                Decision::Write(ops) => is_new = self.server().write_documents(self.append_history_ops(ops)).await?,
             }
         };
         if is_new && !is_admitted {
@@ -168,7 +170,7 @@ impl Fleet {
         Ok(HubSignature { signature: Base64(signature), chain })
     }
 
-    /// On a hub: sends a connected site the revocations that it has not confirmed yet.
+    /// On a hub: sends a connected site the revocations that the site has not confirmed yet.
     pub(super) async fn deliver_client_revocations(&self, site: &str, uplink: &Uplink) -> Infallible {
         let (mut changed, mut backoff) = (self.deps.store.watch(&[registry::topic(site)]), REVOCATION_BACKOFF);
         loop {
@@ -183,7 +185,8 @@ impl Fleet {
     }
 
     async fn send_client_revocations(&self, site: &str, uplink: &Uplink) -> io::Result<()> {
-        // A lagging server would repeat a revocation, after the node's next device has received a certificate.
+        // Catch up with the leader first. A lagging server could repeat a revocation after the node's replacement
+        // device has received a certificate.
         self.server().barrier().await.map_err(io::Error::other)?;
         let revoked_clients = self.deps.store.read(|state| state.site_clients(site).revocations);
         let request = trailer::encode(&ClientRevocations { revoked_clients: revoked_clients.clone() });
@@ -211,7 +214,8 @@ impl Fleet {
     async fn revoke_client(&self, node: &str, revocation: Revocation) -> Result<(), ServerError> {
         self.server().update_documents(self.deps.store.read(|state| expel_node(state, node, false))).await?;
         if revocation == Revocation::Replaced {
-            // The leader may not notice so short a revocation, and the new device must not share the old one's tokens.
+            // Delete the node's tokens here, because the new device must not share the old device's tokens. This cannot
+            // be left to the leader: the node is readmitted at once, so the leader may not notice the revocation.
             let ops = self.deps.store.read(|state| [node_token::delete_ops(state, node), readmit_node(state, node)]);
             self.server().update_documents(ops.concat()).await?;
         }

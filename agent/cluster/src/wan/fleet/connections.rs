@@ -43,22 +43,22 @@ pub(super) fn new_connection_details(
 pub(super) struct Route {
     /// Identifies the [`Registration`] that added the route.
     owner: u64,
-    /// The connection to send on. If `is_local`, it is the site connection itself. Otherwise it leads to the server of
-    /// this datacenter that holds the site connection.
+    /// The connection to send on. If `is_local` is set, this is the site connection itself. Otherwise it is a
+    /// connection to another server of this datacenter, which holds the site connection.
     pub uplink: Uplink,
     pub is_local: bool,
     pub since: Instant,
     pub presence: Arc<ConnectionDetails>,
-    /// The permits that limit the requests of other sites on this route.
+    /// The permits that limit how many requests from other sites are forwarded over this route.
     pub forwarding: Arc<Semaphore>,
-    /// The permits that limit the tunnels of other sites on this route.
+    /// The permits that limit how many tunnels from other sites are forwarded over this route.
     pub forwarded_tunnels: Arc<Semaphore>,
     /// The tunnels that this server has opened on this route.
     pub tunnels: Arc<TunnelQuota>,
 }
 
-/// The changes that have yet to be sent to another server of this datacenter, or handled by a local task. Each entry
-/// names a site or hub whose connection or report has changed.
+/// The pending changes for one subscriber, which is either another server of this datacenter or a local task. Each
+/// entry names a site or hub whose connection or report has changed.
 #[derive(Default)]
 pub(super) struct Subscription {
     names: Mutex<BTreeSet<ServerName>>,
@@ -110,9 +110,9 @@ pub(super) struct Connections {
     env: Env,
     started: Instant,
     table: Mutex<RouteTable>,
-    /// The subscriptions of [`Connections::observe_sites`].
+    /// The subscriptions of [`Connections::subscribe_to_site_changes`].
     observers: Mutex<Vec<Weak<Subscription>>>,
-    /// A counter that grows with each change of a connection or a report. The counter follows the wall clock, so it
+    /// A counter that grows with each change of a connection or a report. The counter is based on the wall clock, so it
     /// also grows across restarts.
     pub changes: watch::Sender<u64>,
 }
@@ -124,7 +124,7 @@ impl Connections {
     }
 
     /// Subscribes to the changes of all connections and reports, on any server of this datacenter.
-    pub(super) fn observe_sites(&self) -> Arc<Subscription> {
+    pub(super) fn subscribe_to_site_changes(&self) -> Arc<Subscription> {
         let subscription = Arc::<Subscription>::default();
         self.observers.lock().push(Arc::downgrade(&subscription));
         subscription
@@ -141,8 +141,8 @@ impl Connections {
         self.changes.send_modify(|count| *count = self.env.clock.wall_ms().max(*count + 1));
     }
 
-    /// Adds a connection of this server, and closes this server's older connections to the same site or hub. Dropping
-    /// the result closes the new connection.
+    /// Registers a connection that this server holds, and closes this server's older connections to the same site or
+    /// hub. Dropping the returned guard closes the new connection.
     pub(crate) fn add_local(&self, name: &str, uplink: &Uplink, presence: ConnectionDetails) -> Registration<'_> {
         let mut registration = self.register(uplink, true);
         registration.set(name.into(), Some(presence));
@@ -152,7 +152,8 @@ impl Connections {
         registration
     }
 
-    /// Starts to track the connections of the local server at the other end of `uplink`.
+    /// Starts to track the site connections of another server of this datacenter. `uplink` is the connection to that
+    /// server.
     pub(crate) fn add_sibling(&self, uplink: &Uplink) -> Registration<'_> {
         self.register(uplink, false)
     }
@@ -206,8 +207,9 @@ impl Connections {
         Some(Arc::clone(&self.table.lock().routes.get(name)?.first()?.presence))
     }
 
-    /// Gives each admitted site its newest connection. `sites` must be sorted by name.
-    pub fn add_connections(&self, sites: &mut [SiteState]) {
+    /// Sets the `connection` field of each admitted site to the site's newest connection. `sites` must be sorted by
+    /// name.
+    pub fn fill_in_connections(&self, sites: &mut [SiteState]) {
         let table = self.table.lock();
         let mut routes = SortedLookup::new(table.routes.iter());
         for site in sites.iter_mut().filter(|site| site.record.device.is_some()) {
@@ -224,7 +226,7 @@ impl Connections {
         seen.or(stored).unwrap_or_else(|| self.env.clock.wall_ms().saturating_sub(uptime_ms))
     }
 
-    /// Records that another device has presented the key of a site that is connected to this server.
+    /// Records that a second device has presented a site's key while the site is connected to this server.
     pub(crate) fn record_duplicate_device(&self, name: &str, address: SocketAddr) {
         let mut table = self.table.lock();
         for route in table.routes.get_mut(name).into_iter().flatten().filter(|route| route.is_local) {

@@ -6,14 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::backoff::Backoff;
-use agent_core::ca::invitation::{Invitation, check_can_be_site_of};
+use agent_core::ca::invitation::{Invitation, check_site_eligibility};
 use agent_core::digest::Digest;
 use agent_core::fleet::PinnedCa;
 use agent_core::fleet::admission::Rejection;
 use agent_core::fleet::dial::{AvoidedServers, HubSchedule, Outcome, find_same_host_other_port};
-use agent_core::fleet::failover::search_address;
+use agent_core::fleet::failover::address_for_search;
 use agent_core::fleet::hub::{self, Hub, Stage};
-use agent_core::fleet::keep_alive::TcpMove;
+use agent_core::fleet::keep_alive::TcpFallback;
 use agent_core::fleet::wire::{Credential, Hello, Verdict, Welcome};
 use agent_core::state::tables::Collection;
 use agent_core::watch::Topic;
@@ -46,7 +46,7 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
 /// The results of this server's attempts to connect to its hubs.
 #[derive(Default)]
 pub(super) struct HubConnectionAttempts {
-    /// Why each disconnected hub is not connected, by hub name.
+    /// The last connection failure of each disconnected hub, by hub name.
     pub failures: BTreeMap<String, FailureView>,
     /// The addresses at which a hub has authenticated itself.
     pub hub_addresses: BTreeSet<String>,
@@ -62,7 +62,7 @@ pub(super) struct ReachedHub {
     pub servers: usize,
 }
 
-/// The details of a new connection to a hub, which the site has yet to introduce itself on.
+/// The details of a new connection to a hub, before the site has sent its hello.
 struct DialedHub {
     address: String,
     /// The CA that authenticated the hub.
@@ -119,7 +119,7 @@ pub(super) async fn run(fleet: &Arc<Fleet>, links: &Arc<Links>) {
                 links: Arc::clone(links),
                 name: name.clone(),
                 transports: TransportChoice::default(),
-                tcp_move: TcpMove::default(),
+                tcp_move: TcpFallback::default(),
                 avoided: AvoidedServers::default(),
                 replacement: None,
             };
@@ -130,7 +130,7 @@ pub(super) async fn run(fleet: &Arc<Fleet>, links: &Arc<Links>) {
         tokio::select! {
             biased;
             () = &mut changed => {}
-            _ = fleet.deps.consensus.leadership_changed(&leadership) => {}
+            _ = fleet.deps.consensus.wait_for_leadership_change(&leadership) => {}
         }
     }
 }
@@ -140,9 +140,9 @@ struct HubConnection {
     links: Arc<Links>,
     name: String,
     transports: TransportChoice,
-    tcp_move: TcpMove,
+    tcp_move: TcpFallback,
     avoided: AvoidedServers,
-    /// The connection to another hub server, for which the site has left a silent one.
+    /// A new connection to another hub server, opened to replace a connection that went silent.
     replacement: Option<(Uplink, DialedHub)>,
 }
 
@@ -172,7 +172,8 @@ impl HubConnection {
         }
     }
 
-    /// Records why an attempt has failed and which server to avoid, and returns the outcome for the schedule.
+    /// Records why an attempt has failed and which server to avoid. Returns the outcome, which the caller passes to the
+    /// retry schedule.
     fn record_failed_attempt(&mut self, address: &str, error: &AttemptError) -> Outcome {
         self.record_connection_failure(address, error.to_string());
         if let AttemptError::Unavailable { server, .. } | AttemptError::Unanswered { server, .. } = error {
@@ -204,7 +205,7 @@ impl HubConnection {
     /// Connects, and returns how long the connection lasted.
     async fn connect_and_serve(&mut self, hub: &Hub, address: &str) -> Result<Duration, AttemptError> {
         let AnsweredHandshake { uplink, ca, own_ca, verdict, waited } = match self.replacement.take() {
-            Some((uplink, dialed)) => Box::pin(self.introduce(hub, uplink, dialed)).await?,
+            Some((uplink, dialed)) => Box::pin(self.send_hello_and_await_verdict(hub, uplink, dialed)).await?,
             None => self.connect(hub, address).await?,
         };
         self.transports.record_connected(uplink.transport());
@@ -245,7 +246,7 @@ impl HubConnection {
         endpoint.as_ref().map(|(_, tls)| PinnedCa::new(&tls.authority).fingerprint()).unwrap_or_default()
     }
 
-    /// Performs the handshake, over the other transport if the first one stalls.
+    /// Performs the handshake over the preferred transport. If that transport stalls, tries the other transport.
     async fn connect(&self, hub: &Hub, address: &str) -> Result<AnsweredHandshake, AttemptError> {
         match Box::pin(self.handshake(hub, address, self.transports.preferred())).await {
             Err(AttemptError::Stalled(stalled)) => {
@@ -262,7 +263,8 @@ impl HubConnection {
         let options = HubDialOptions { keep_alive, prefer, proxy };
         let avoided = self.avoided.list(fleet.env.now());
         let mut uplink = dialer.dial_hub_avoiding(address, &options, avoided).await.map_err(attempt_error)?;
-        // The hub's `wan.extra_tcp_port` does not accept QUIC, but another port of the same host may accept it.
+        // If the dial fell back to TCP, try QUIC on another port of the same host. The dialed port may be the hub's
+        // `wan.extra_tcp_port`, which does not accept QUIC.
         if (prefer, uplink.transport()) == (Transport::Quic, Transport::Tcp)
             && let Some(other) = find_same_host_other_port(address, &fleet.hub_addresses(&self.name, hub))
             && let Ok(Ok(better)) =
@@ -277,7 +279,7 @@ impl HubConnection {
 
     async fn handshake(&self, hub: &Hub, address: &str, prefer: Transport) -> Result<AnsweredHandshake, AttemptError> {
         let (uplink, dialed) = self.dial_and_authenticate(hub, address, prefer).await?;
-        self.introduce(hub, uplink, dialed).await
+        self.send_hello_and_await_verdict(hub, uplink, dialed).await
     }
 
     async fn dial_and_authenticate(
@@ -299,7 +301,12 @@ impl HubConnection {
     }
 
     /// Sends the site's hello, and waits for the hub's verdict.
-    async fn introduce(&self, hub: &Hub, uplink: Uplink, dialed: DialedHub) -> Result<AnsweredHandshake, AttemptError> {
+    async fn send_hello_and_await_verdict(
+        &self,
+        hub: &Hub,
+        uplink: Uplink,
+        dialed: DialedHub,
+    ) -> Result<AnsweredHandshake, AttemptError> {
         let (fleet, DialedHub { ca, tls, .. }) = (&self.fleet, dialed);
         let hello = Hello {
             site: fleet.identity.datacenter.clone(),
@@ -331,12 +338,13 @@ impl HubConnection {
         if !welcome.server.is_valid() {
             return Err(attempt_error("the hub sent an invalid node name or version"));
         }
-        // After a rotation or a restore, a hub authenticates with a cross-signed certificate, and its welcome message
-        // names its current CA. Pin that CA if it is usable.
+        // After a CA rotation or a restore, a hub authenticates with a cross-signed certificate. The welcome message
+        // names the hub's current CA. Pin that CA if it verifies the hub's certificate.
         let is_usable = |ca: &[u8]| verify_against_pinned_ca(ca, &uplink.chain, name, &fleet.identity).is_ok();
         let current = uplink.chain.iter().find(|ca| Digest::of(ca) == welcome.ca && is_usable(ca));
         let ca = current.map_or(verified_by, |ca| PinnedCa::new(ca));
-        // Through a proxy, the address of the connection is the proxy's.
+        // For TCP, prefer the dialed address. A TCP connection may go through a proxy, in which case `uplink.address()`
+        // is the proxy's address.
         let is_direct = uplink.transport() == Transport::Quic;
         let address = dialed.parse().ok().filter(|_| !is_direct).unwrap_or_else(|| uplink.address());
         let learn = |hub: &mut Hub| {
@@ -362,7 +370,7 @@ impl HubConnection {
             biased;
             reason = inbound::serve(fleet, &self.links, uplink, RemoteEnd::Hub(name.clone())) => reason,
             never = super::reporting::run(fleet, &self.links.deps.gossip, name, uplink) => match never {},
-            found = self.close_early_when_silent(path, announces_servers) => {
+            found = self.close_or_replace_when_silent(path, announces_servers) => {
                 replacement = found;
                 uplink.closed().await
             }
@@ -375,18 +383,24 @@ impl HubConnection {
         Ok(replacement)
     }
 
-    /// Closes a silent connection early if a firewall may have cut it, or if it uses TCP, which does not survive an
-    /// address change. Any other connection is closed only for one to another hub server, which is returned. Otherwise
-    /// the idle timeout applies, which saves a handshake after a short outage.
+    /// Closes a silent connection before its idle timeout. The connection is closed without a replacement in two cases:
+    /// a firewall may have cut it, or it uses TCP, which does not survive an address change. In all other cases the
+    /// site first connects to another hub server, and this method returns the new connection. If no other server
+    /// responds, the silent connection stays open until the idle timeout, which saves a handshake after a short outage.
     ///
-    /// A hub with `wan.addresses` does not announce its new servers, so it may always have another one.
-    async fn close_early_when_silent(&self, path: HubPath<'_>, announces_servers: bool) -> Option<(Uplink, DialedHub)> {
+    /// `announces_servers` is false for a hub with `wan.addresses`. Such a hub does not announce its new servers, so
+    /// the site always assumes that another server may exist.
+    async fn close_or_replace_when_silent(
+        &self,
+        path: HubPath<'_>,
+        announces_servers: bool,
+    ) -> Option<(Uplink, DialedHub)> {
         let HubPath { address: dialed, uplink, .. } = path;
         if uplink.transport() == Transport::Tcp {
             uplink.close_when_silent(self.keep_alive()).await;
             return None;
         }
-        if let Some(period) = self.transports.suspicion_period(self.keep_alive())
+        if let Some(period) = self.transports.trial_period_after_stall(self.keep_alive())
             && timeout(period, uplink.close_when_silent(self.keep_alive())).await.is_ok()
         {
             return None;
@@ -398,14 +412,15 @@ impl HubConnection {
         }
         let random = self.fleet.env.random.u64();
         let search = move |number| self.dial_other_server(dialed, random, number);
-        Some(uplink.move_when_silent(self.keep_alive(), search).await)
+        Some(uplink.fail_over_when_silent(self.keep_alive(), search).await)
     }
 
-    /// Runs one search for a server that can replace the silent one at `dialed`. See [`search_address`].
+    /// Makes one attempt to connect to a hub server that can replace the silent server at `dialed`.
+    /// [`address_for_search`] selects the address.
     async fn dial_other_server(&self, dialed: &str, random: u64, search: usize) -> Option<(Uplink, DialedHub)> {
         let hub = self.fleet.deps.store.read(|state| state.hub(&self.name))?.content.known;
         let addresses = self.fleet.hub_addresses(&self.name, &hub);
-        let address = search_address(&addresses, dialed, random, search)?.as_str();
+        let address = address_for_search(&addresses, dialed, random, search)?.as_str();
         let result = self.dial_and_authenticate(&hub, address, Transport::Quic).await;
         result.inspect_err(|error| tracing::debug!(address, %error, "could not reach another hub server")).ok()
     }
@@ -429,7 +444,8 @@ pub(super) async fn send_hello(uplink: &Uplink, hello: &Hello) -> Result<Verdict
 }
 
 impl Fleet {
-    /// The pinned or invited CA that authenticates the other end as a server of the hub `name`.
+    /// Authenticates the remote end as a server of the hub `name`. Returns the CA that verified the server: either a
+    /// pinned CA or the CA in the invitation.
     pub(super) fn authenticate_hub(&self, name: &str, hub: &Hub, uplink: &Uplink) -> Result<PinnedCa, String> {
         let invited_by = hub.invitation().map(|invitation| invitation.authority);
         let invited_by = uplink.chain.iter().find(|ca| Some(Digest::of(ca)) == invited_by).map(|ca| PinnedCa::new(ca));
@@ -484,7 +500,7 @@ impl Fleet {
     /// Stores an invitation and waits for the connection.
     pub(super) async fn join_hub(&self, invitation: &Invitation) -> Result<(), String> {
         let name = &invitation.datacenter;
-        check_can_be_site_of(name, &self.identity.datacenter, &self.deps.access.settings.primary)
+        check_site_eligibility(name, &self.identity.datacenter, &self.deps.access.settings.primary)
             .map_err(|error| error.to_string())?;
         if self.site(name).is_some() {
             return Err(format!("cannot join {name} as a site: {name} is already a site of this datacenter"));

@@ -1,7 +1,8 @@
 //! Redeems a site invitation before the site's server has started, for `lictor init`.
 //!
-//! The hub records the site's CA, and recognizes the site by that CA from then on. The invitation's secret therefore
-//! never has to reach the site's configuration or its Raft log, from which it could not be erased.
+//! The hub records the site's CA, and recognizes the site by that CA from then on. The invitation's secret is therefore
+//! never needed in the site's configuration or Raft log. This matters because the secret could not be erased from the
+//! log.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -69,10 +70,10 @@ pub enum FirstContactError {
     Undecided(String),
 }
 
-/// Presents the invitation at each of its addresses, until a hub server decides.
+/// Presents the invitation at each hub address that it lists, until a hub server returns a decision.
 ///
 /// # Errors
-/// See [`FirstContactError`].
+/// The hub rejected the site, or no hub server returned a decision. [`FirstContactError`] lists the cases.
 pub async fn redeem_site_invitation(
     env: &Env,
     site: &NewSite<'_>,
@@ -90,10 +91,16 @@ pub async fn redeem_site_invitation(
         ticket: String::new(),
         wall_ms: env.clock.wall_ms(),
     };
-    let mut attempts =
-        Attempts { dialer: endpoint.dialer(), site, invitation, hello, causes: Vec::new(), was_sent: false };
+    let mut attempts = FirstContactAttempts {
+        dialer: endpoint.dialer(),
+        site,
+        invitation,
+        hello,
+        causes: Vec::new(),
+        was_sent: false,
+    };
     let verdict = attempts.try_each_address().await;
-    // The hub also ends a silent connection by itself.
+    // Ignore a timeout, because the hub eventually closes a silent connection anyway.
     let _ = timeout(CLOSE_TIMEOUT, endpoint.wait_until_idle()).await;
     match verdict {
         Some(Verdict::Accepted(_)) => Ok(Admission::Accepted),
@@ -114,7 +121,7 @@ fn open_endpoint(env: &Env, site: &NewSite<'_>) -> Result<(QuicEndpoint, WanTls)
     Ok((endpoint, tls))
 }
 
-struct Attempts<'a> {
+struct FirstContactAttempts<'a> {
     dialer: Dialer,
     site: &'a NewSite<'a>,
     invitation: &'a Invitation,
@@ -125,7 +132,7 @@ struct Attempts<'a> {
     was_sent: bool,
 }
 
-impl Attempts<'_> {
+impl FirstContactAttempts<'_> {
     async fn try_each_address(&mut self) -> Option<Verdict> {
         for address in self.invitation.wan_addresses() {
             for prefer in [Transport::Quic, Transport::Tcp] {
@@ -141,7 +148,8 @@ impl Attempts<'_> {
                     Ok(Err(_)) => format!("{address} did not respond in time"),
                     Err(stalled) => format!("{address}: {stalled}"),
                 });
-                // Some firewalls let only the first packets of a QUIC connection pass.
+                // Try the other transport only after a stall. Some firewalls let only the first packets of a QUIC
+                // connection pass.
                 if !is_stalled {
                     break;
                 }
@@ -157,7 +165,8 @@ impl Attempts<'_> {
         let dialed = self.dialer.dial_hub(address, &options).await;
         let uplink = dialed.map_err(|error| self.causes.push(error.to_string())).ok()?;
         let Invitation { authority, datacenter: hub, .. } = self.invitation;
-        // A new site has no last known time, so it accepts a certificate regardless of its dates.
+        // Ignore the certificate's validity period, because a new site has no previously recorded time to compare with
+        // that period.
         let verified = match uplink.chain.iter().find(|ca| Digest::of(ca) == *authority) {
             Some(ca) => verify_against_pinned_ca(ca, &uplink.chain, hub, self.site.identity).map(drop),
             None => Err("its certificate is not signed by the CA in the invitation".to_owned()),

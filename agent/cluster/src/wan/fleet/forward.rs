@@ -1,7 +1,8 @@
 //! Carries the connections of `site forward` over a site connection. The rules are in [`agent_core::fleet::forward`].
 //!
 //! The hub sends [`SiteRequest::Forward`], and the site replies with success or a [`Refusal`]. The stream then carries
-//! the frames of `tunnel.rs`. Forwarded connections have their own quotas, so mesh traffic cannot block a repair.
+//! the frames of `tunnel.rs`. Forwarded connections have their own quotas, so mesh traffic cannot lock out an operator
+//! who is repairing a site.
 
 use std::io;
 use std::sync::Arc;
@@ -31,7 +32,7 @@ const REPLY_BYTES_MAX: usize = 1 << 10;
 
 /// One server's forwarded connections, as a hub and as a site.
 #[derive(Default)]
-pub(super) struct Forwards {
+pub(super) struct PortForwardState {
     policy: watch::Sender<ForwardPolicy>,
     from_hub: Arc<TunnelQuota>,
     to_sites: Arc<TunnelQuota>,
@@ -52,28 +53,31 @@ impl ForwardSlot {
 
 /// Sends the reply that precedes the data of a forwarded connection.
 pub async fn write_reply(stream: &mut Box<dyn Stream>, reply: Result<(), Refusal>) {
-    // If the requester is gone, the next use of the stream fails too.
+    // Ignore the error: if the requester is gone, the next use of the stream fails too.
     let _ = write(stream, &reply, &[]).await;
 }
 
 /// Reads the reply that [`write_reply`] sends.
 ///
 /// # Errors
-/// The refusal in the reply, or [`Refusal::NoResponse`]: version 0.7 closes the stream of an unknown request.
+/// Returns the refusal in the reply, or `Refusal::Unavailable` if the reply has extra bytes. Returns
+/// [`Refusal::NoResponse`] if no reply can be read or decoded. Version 0.7 does not know the request, and closes the
+/// stream without a reply.
 pub async fn read_reply(stream: &mut Box<dyn Stream>) -> Result<(), Refusal> {
     let message = read_up_to(stream, REPLY_BYTES_MAX).await.map_err(|_| Refusal::NoResponse)?;
     let (reply, rest) = split_message::<Result<(), Refusal>>(&message).map_err(|_| Refusal::NoResponse)?;
-    // An overloaded site rejects any request with an HTTP response, whose first byte would decode as success.
+    // Treat extra bytes as a refusal. An overloaded site rejects any request with an HTTP response, whose first byte
+    // would decode as success.
     if rest.is_empty() { reply } else { Err(Refusal::Unavailable) }
 }
 
 impl Fleet {
-    /// Sets the targets that this server connects to for its hub.
+    /// Sets the policy that decides which targets this server may connect to on behalf of its hub.
     pub fn set_forward_policy(&self, policy: ForwardPolicy) {
         self.forwards.policy.send_replace(policy);
     }
 
-    /// Watches the targets that this server connects to for its hub.
+    /// Watches the policy that decides which targets this server may connect to on behalf of its hub.
     pub fn forward_policy(&self) -> watch::Receiver<ForwardPolicy> {
         self.forwards.policy.subscribe()
     }
@@ -81,7 +85,7 @@ impl Fleet {
     /// On a site: admits a connection from the hub.
     ///
     /// # Errors
-    /// [`Refusal::TooMany`].
+    /// Returns [`Refusal::TooMany`] if the quota for forwarded connections is used up.
     pub fn admit_forward(&self) -> Result<ForwardSlot, Refusal> {
         let window = self.forwards.from_hub.admit(CONNECTIONS_PER_SITE_MAX, &self.tunnel_windows);
         window.map(ForwardSlot).map_err(|_| Refusal::TooMany)

@@ -1,4 +1,4 @@
-//! Writes the events of the fleet's history that the hub causes or observes. The rules are in
+//! Adds events to the fleet's history: both the events that the hub causes and those that it observes. The rules are in
 //! [`agent_core::fleet::history`].
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,8 +20,8 @@ use super::changed_sites::ChangedSites;
 /// The minimum time between two writes of reported failures.
 const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The minimum time between two searches for late failures.
-const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
+/// The minimum time between two searches for late failures: sites that fail after a rollout is complete.
+const LATE_FAILURE_SCAN_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The maximum number of sites in one write, chosen so that the write stays below the size limit of a command.
 const SITES_PER_WRITE_MAX: usize = 500;
@@ -36,9 +36,9 @@ pub(super) struct ReportedFailures {
 }
 
 impl ReportedFailures {
-    /// Notes the failure in a report, unless it repeats the site's last failure.
+    /// Stores the failure that `report` contains, unless it equals the site's last failure.
     pub(super) fn observe(&self, site: &str, report: &Report) {
-        let Some(failure) = Change::in_report(site, report) else { return };
+        let Some(failure) = Change::from_report_failure(site, report) else { return };
         let mut by_site = self.by_site.lock();
         if by_site.get(site).is_none_or(|(known, _)| *known != failure) {
             by_site.insert(site.to_owned(), (failure, true));
@@ -62,7 +62,9 @@ impl ReportedFailures {
     }
 }
 
-/// The sites whose late failure in one rollout has been recorded. The history alone cannot tell, because it is bounded.
+/// The sites whose late failure has already been recorded for one rollout. A late failure occurs after the rollout is
+/// complete. The history cannot replace this set, because the history has a size limit and may have dropped those
+/// events.
 #[derive(Default)]
 struct RecordedLateFailures {
     rollout: u64,
@@ -70,8 +72,9 @@ struct RecordedLateFailures {
 }
 
 impl Fleet {
-    /// Adds the events that describe a change by the hub itself to the change's operations.
-    pub(super) fn with_history(&self, ops: Vec<DocumentOp>) -> Vec<DocumentOp> {
+    /// Returns `ops` together with the history events that describe them. Use this for changes that the hub itself
+    /// makes.
+    pub(super) fn append_history_ops(&self, ops: Vec<DocumentOp>) -> Vec<DocumentOp> {
         self.deps.store.read(|state| history::with_events(state, ops, &Origin::hub(self.env.clock.wall_ms())))
     }
 
@@ -80,7 +83,7 @@ impl Fleet {
         loop {
             let leadership = self.deps.consensus.leadership();
             if !leadership.is_self {
-                self.deps.consensus.leadership_changed(&leadership).await;
+                self.deps.consensus.wait_for_leadership_change(&leadership).await;
                 continue;
             }
             let batch = self.reported_failures.next_batch();
@@ -89,7 +92,8 @@ impl Fleet {
                 continue;
             }
             let ops = self.deps.store.read(|state| failure_ops(state, &batch, &Origin::hub(self.env.clock.wall_ms())));
-            // A write that fails is repeated. Other tasks report why the hub cannot write.
+            // If the write fails, the batch stays pending and is retried. The error is not logged, because other tasks
+            // report why the hub cannot write.
             if ops.is_empty() || matches!(self.server().write_documents(ops).await, Ok(true)) {
                 self.reported_failures.mark_recorded(&batch);
             }
@@ -97,7 +101,7 @@ impl Fleet {
         }
     }
 
-    /// Records the sites that fail after a rollout is complete, while this server is the leader.
+    /// While this server is the leader, records the sites that fail after a rollout is complete.
     pub(super) async fn record_late_failures(&self) {
         let mut records =
             self.deps.store.watch(&[Topic::documents(Collection::Rollout), Topic::documents(Collection::Site)]);
@@ -106,7 +110,7 @@ impl Fleet {
         loop {
             let leadership = self.deps.consensus.leadership();
             if !leadership.is_self {
-                self.deps.consensus.leadership_changed(&leadership).await;
+                self.deps.consensus.wait_for_leadership_change(&leadership).await;
                 continue;
             }
             sites.mark_unchanged();
@@ -114,11 +118,11 @@ impl Fleet {
             if may_have_more {
                 changed.revisit_all();
             }
-            sleep(SEARCH_INTERVAL).await;
+            sleep(LATE_FAILURE_SCAN_INTERVAL).await;
             if !may_have_more {
                 tokio::select! {
                     biased;
-                    _ = self.deps.consensus.leadership_changed(&leadership) => {}
+                    _ = self.deps.consensus.wait_for_leadership_change(&leadership) => {}
                     () = &mut records => {}
                     Ok(()) = sites.changed() => {}
                 }
@@ -126,7 +130,8 @@ impl Fleet {
         }
     }
 
-    /// Returns whether failures may be left to record, because the batch was full or the write failed.
+    /// Records one batch of late failures. Returns true if more failures may remain, which is the case if the batch was
+    /// full or the write failed.
     async fn record_batch_of_late_failures(
         &self,
         recorded: &mut RecordedLateFailures,
@@ -139,15 +144,16 @@ impl Fleet {
             changed.revisit_all();
         }
         let visit = self.deps.store.read(|state| changed.take(state));
-        let (names, failures): (Vec<String>, Vec<Change>) = late_failures(&rollout, &self.visited_states(&visit))
-            .into_iter()
-            .filter(|late| !recorded.sites.contains(late.site))
-            .take(SITES_PER_WRITE_MAX)
-            .map(|late| {
-                let failure = Change::of_site(EventKind::SiteFailedLate, Some(rollout.to), late.site, &late.reason);
-                (late.site.to_owned(), failure)
-            })
-            .unzip();
+        let (names, failures): (Vec<String>, Vec<Change>) =
+            late_failures(&rollout, &self.states_of_sites_to_visit(&visit))
+                .into_iter()
+                .filter(|late| !recorded.sites.contains(late.site))
+                .take(SITES_PER_WRITE_MAX)
+                .map(|late| {
+                    let failure = Change::of_site(EventKind::SiteFailedLate, Some(rollout.to), late.site, &late.reason);
+                    (late.site.to_owned(), failure)
+                })
+                .unzip();
         if names.is_empty() {
             return false;
         }
@@ -164,7 +170,8 @@ impl Fleet {
     }
 }
 
-/// Only failures of stored revisions count, so that a site cannot fill the history by naming others.
+/// Returns the operations that record the failures in `batch`. Ignores failures of revisions that the hub does not
+/// store, so that a site cannot fill the history by reporting unknown revisions.
 fn failure_ops(state: &State, batch: &[(String, Change)], origin: &Origin) -> Vec<DocumentOp> {
     let failures = batch.iter().map(|(_, failure)| failure);
     let failures = failures.filter(|failure| failure.revision().is_some_and(|id| state.revision_header(id).is_some()));

@@ -1,5 +1,5 @@
-//! Keeps a connected site's record of its hub current: renews the site's ticket when its labels change, and announces
-//! new hub servers. The rules are in [`agent_core::fleet::hub`] and [`agent_core::fleet::ticket`].
+//! Keeps a connected site's record of its hub current: renews the site's ticket when the site's labels change, and
+//! announces new hub servers. The rules are in [`agent_core::fleet::hub`] and [`agent_core::fleet::ticket`].
 
 use std::io;
 use std::net::SocketAddr;
@@ -22,7 +22,7 @@ use crate::wan::links::Links;
 const RECEIPT_BYTES_MAX: usize = 256;
 const CA_BYTES_MAX: usize = 4 << 10;
 
-/// The delay before an update that the site could not store is sent again.
+/// The delay before resending an update that the site could not store.
 pub(super) const BACKOFF: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(3600));
 
 /// The longest delay before a new server is announced. The delay spreads the sites' updates over time, and combines
@@ -38,9 +38,10 @@ pub(super) fn live_server_addresses(links: &Links) -> Vec<SocketAddr> {
 }
 
 impl Fleet {
-    /// Keeps [`Fleet::server_addresses`] current, so that other changes of the WAN pool wake no site connection.
+    /// Keeps [`Fleet::server_addresses`] current. Site connections watch that list instead of the WAN pool, so
+    /// unrelated pool changes do not wake them.
     pub(super) async fn track_server_addresses(&self, links: &Links) {
-        // Sites use `wan.addresses` instead of the servers' addresses.
+        // If `wan.addresses` is set, sites dial those addresses, and the servers' own addresses are not needed.
         if !self.settings.addresses.is_empty() {
             return;
         }
@@ -55,9 +56,9 @@ impl Fleet {
         }
     }
 
-    /// Sends a site the addresses of the hub's servers whenever one of them is not in `announced`. A server that fails
-    /// or returns causes no traffic. Resolves with a reason to close the connection if the site accepts addresses only
-    /// in a handshake.
+    /// Sends a site the addresses of the hub's servers whenever a live server is missing from `announced`. Nothing is
+    /// sent when an announced server fails or recovers. If the site's version accepts addresses only in a handshake,
+    /// returns a reason for closing the connection, so that the site reconnects.
     pub(super) async fn announce_new_servers(&self, mut announced: Vec<SocketAddr>, uplink: &Uplink) -> String {
         let (mut live, mut backoff) = (self.server_addresses.subscribe(), BACKOFF);
         loop {
@@ -82,8 +83,9 @@ impl Fleet {
         }
     }
 
-    /// Sends a site a new ticket whenever its labels differ from those in its ticket, which are `labels` at first.
-    /// Resolves with a reason to close the connection if the site accepts tickets only in a handshake.
+    /// Sends a site a new ticket whenever the site's labels differ from the labels in its ticket. `labels` are the
+    /// labels in the initial ticket. If the site's version accepts tickets only in a handshake, returns a reason for
+    /// closing the connection, so that the site reconnects.
     pub(super) async fn renew_tickets(&self, name: &str, ca: &PinnedCa, mut labels: Labels, uplink: &Uplink) -> String {
         let mut backoff = BACKOFF;
         loop {
@@ -104,7 +106,7 @@ impl Fleet {
         }
     }
 
-    /// Stores the update in the trailer of a ping from the hub `name`. Returns the trailer of the response.
+    /// Stores the update that the hub `name` has sent in the trailer of a ping. Returns the trailer for the response.
     pub(super) async fn store_hub_update(&self, name: &str, ping_trailer: &[u8]) -> io::Result<Vec<u8>> {
         let Some(HubUpdate { ticket, server_addresses, ca }) =
             trailer::decode(ping_trailer).map_err(io::Error::other)?

@@ -1,7 +1,8 @@
 //! Serves the requests that arrive on a site connection.
 //!
-//! A request carries its caller's permissions, and the connection adds its own limit: the site policies at a hub, or
-//! `wan.hub_policy` at a site. The ordinary handlers then run with a temporary token for the intersection.
+//! A request carries its caller's permissions. The connection restricts them further: by the site policies at a hub, or
+//! by `wan.hub_policy` at a site. The ordinary handlers then run with a temporary token that has only the permissions
+//! allowed by both the caller and the connection.
 
 mod tunnels;
 
@@ -45,16 +46,16 @@ use crate::wan::serving::until_closed;
 /// The maximum number of concurrent requests from a hub to one site, not counting mesh tunnels.
 const HUB_STREAMS_MAX: u32 = 4_096;
 
-/// The number of streams that a connection may open beyond its request limit. A request on a spare stream receives an
-/// error at once instead of waiting for a timeout.
+/// The number of streams that a connection may open beyond its request limit. A request on one of these extra streams
+/// receives an error at once instead of waiting for a timeout.
 const STREAMS_RESERVED_FOR_REJECTIONS: u32 = 64;
 
-/// The request rate limit charges a subscription as if it had transferred this many bytes. The cost is high because a
+/// The cost of a subscription for the request rate limit, expressed as transferred bytes. The cost is high because a
 /// subscription may require decoding an old revision.
 const SUBSCRIPTION_COST_BYTES: usize = 512 << 10;
 
-/// The first chunk of a release file makes the server hash the whole file. The request rate limit charges one byte for
-/// this many hashed bytes.
+/// The number of hashed bytes that count as one transferred byte for the request rate limit. Hashing is charged because
+/// the server hashes a whole release file when a site requests the file's first chunk.
 const HASHED_BYTES_PER_CHARGED_BYTE: u64 = 16;
 
 /// The maximum size of the data after a tunnel request, in bytes.
@@ -78,17 +79,18 @@ enum ServeError {
     Io(#[from] io::Error),
 }
 
-/// The share of a call to another site in the limits of its source and its destination.
+/// The permits that a call to another site holds: one from the limit of its source, and one from the limit of its
+/// destination.
 type ForwardingSlots<'a> = (SemaphorePermit<'a>, OwnedSemaphorePermit);
 
 /// The requests that every site keeps open for as long as it is connected.
-enum LongLived {
+enum LongLivedRequest {
     Reports,
     Follow(BundleVersion),
 }
 
-/// A long-lived request, with its stream and its share of the limit on open requests.
-type LongLivedStream<'a> = (LongLived, Box<dyn Stream>, SemaphorePermit<'a>);
+/// A long-lived request, with its stream and its permit from the limit on open requests.
+type LongLivedStream<'a> = (LongLivedRequest, Box<dyn Stream>, SemaphorePermit<'a>);
 
 struct Connection {
     fleet: Arc<Fleet>,
@@ -98,7 +100,7 @@ struct Connection {
     buffers: ByteAllowance,
     /// The bytes that have yet to be counted against the request rate.
     transferred: AtomicUsize,
-    /// One permit for each of the `requests_max` open requests, other than tunnels.
+    /// The semaphore that limits open requests to `requests_max`. Tunnels are not counted.
     requests: Semaphore,
     requests_max: u32,
     forwarding: Semaphore,
@@ -109,7 +111,8 @@ struct Connection {
     following: Semaphore,
     /// The permit that limits a site to one chunk of a release file at a time.
     downloading: Semaphore,
-    /// The token bucket that limits the rate of a site's values. Its lock limits the site to one stream of values.
+    /// The token bucket that limits how fast a site may send values. The mutex also limits the site to one stream of
+    /// values.
     values: tokio::sync::Mutex<TokenBucket>,
 }
 
@@ -151,8 +154,8 @@ pub(super) async fn serve(fleet: &Arc<Fleet>, links: &Links, uplink: &Uplink, re
                 Err(error) => return error.to_string(),
             },
         };
-        // Limit the tasks as well as the streams, because a site can reset a stream while the task for its write keeps
-        // running.
+        // Limit the number of tasks, because the stream limit is not enough: a site can reset the stream of a write
+        // request, and the task for that request keeps running.
         if requests.len() < streams_max as usize {
             requests.spawn(Arc::clone(&connection).serve_stream(stream, class).in_current_span());
         }
@@ -161,7 +164,7 @@ pub(super) async fn serve(fleet: &Arc<Fleet>, links: &Links, uplink: &Uplink, re
             uplink.set_stream_limit(allowed);
         }
         if is_site {
-            let unpaid_requests = usize::from(!connection.tunnels.take_refund());
+            let unpaid_requests = usize::from(!connection.tunnels.take_rate_limit_exemption());
             let bytes = connection.transferred.swap(0, Ordering::Relaxed);
             quota::throttle(&mut bucket, unpaid_requests, bytes, &fleet.env).await;
         }
@@ -196,8 +199,8 @@ impl Connection {
     async fn serve_stream(self: Arc<Self>, stream: Box<dyn Stream>, class: TrafficClass) -> Result<(), ServeError> {
         let Some((kind, stream, _open)) = Box::pin(self.serve_request(stream, class)).await? else { return Ok(()) };
         match kind {
-            LongLived::Reports => Box::pin(self.serve_reports(stream)).await,
-            LongLived::Follow(from) => {
+            LongLivedRequest::Reports => Box::pin(self.serve_reports(stream)).await,
+            LongLivedRequest::Follow(from) => {
                 self.transferred.fetch_add(SUBSCRIPTION_COST_BYTES, Ordering::Relaxed);
                 let (RemoteEnd::Site(name), Ok(_only)) = (&self.remote, self.following.try_acquire()) else {
                     return Ok(());
@@ -207,7 +210,7 @@ impl Connection {
         }
     }
 
-    /// Reads a request and serves it, unless it is [`LongLived`].
+    /// Reads a request and serves it. A [`LongLivedRequest`] request is returned to the caller instead.
     async fn serve_request(
         &self,
         mut stream: Box<dyn Stream>,
@@ -246,19 +249,22 @@ impl Connection {
         match request {
             (SiteRequest::Ping, trailer) => Box::pin(self.serve_ping(&trailer, stream)).await?,
             (SiteRequest::Call(call), body) => Box::pin(self.serve_call(&call, &body, stream)).await?,
-            (SiteRequest::Reports, body) if body.is_empty() => return Ok(Some((LongLived::Reports, stream, open))),
+            (SiteRequest::Reports, body) if body.is_empty() => {
+                return Ok(Some((LongLivedRequest::Reports, stream, open)));
+            }
             (SiteRequest::Reports, _) => return Err(ServeError::Malformed("a report stream has no payload".into())),
-            (SiteRequest::Follow(from), _) => return Ok(Some((LongLived::Follow(from), stream, open))),
+            (SiteRequest::Follow(from), _) => return Ok(Some((LongLivedRequest::Follow(from), stream, open))),
             (SiteRequest::Fetch(chunks), _) => Box::pin(self.serve_chunks(&chunks, stream)).await?,
             (SiteRequest::Forward(request), _) => match &self.remote {
-                RemoteEnd::Hub(hub) => self.handlers.forward_from_hub(hub, request, stream).await,
+                RemoteEnd::Hub(hub) => self.handlers.serve_hub_port_forward(hub, request, stream).await,
                 RemoteEnd::Site(_) => return Err(ServeError::Malformed("only a hub can forward a port".into())),
             },
         }
         Ok(None)
     }
 
-    /// Returns the trailer of the response to a ping about a site's client agents; `None` for any other ping.
+    /// Serves a ping that carries a client agent's join request or the hub's revocations. Returns the trailer for the
+    /// response, or `None` for any other ping.
     async fn serve_client_ping(&self, trailer: &[u8]) -> Option<Vec<u8>> {
         Some(match &self.remote {
             RemoteEnd::Hub(_) => encode(&self.fleet.store_client_revocations(decode(trailer).ok()??).await),
@@ -320,7 +326,7 @@ impl Connection {
 
     async fn serve_chunks(&self, chunks: &[ChunkId], mut stream: Box<dyn Stream>) -> io::Result<()> {
         let RemoteEnd::Site(name) = &self.remote else { return Ok(()) };
-        let data = self.fleet.chunks_for(name, chunks).await;
+        let data = self.fleet.read_chunks_for_site(name, chunks).await;
         let (reply, data, _reserved) = match data.map(|data| (self.reserve_buffer_bytes(data.len()), data)) {
             Some((Some(reserved), data)) => (FetchReply::Chunks, data, Some(reserved)),
             Some((None, _)) => (FetchReply::Busy, Vec::new(), None),
@@ -365,13 +371,17 @@ impl Connection {
         destination: fn(Route) -> Arc<Semaphore>,
     ) -> Result<Option<ForwardingSlots<'a>>, TryAcquireError> {
         let (fleet, RemoteEnd::Site(from)) = (&self.fleet, &self.remote) else { return Ok(None) };
-        let route =
-            fleet.connections.routes(to).into_iter().next().filter(|_| fleet.site_permissions_in(from, to).is_some());
+        let route = fleet
+            .connections
+            .routes(to)
+            .into_iter()
+            .next()
+            .filter(|_| fleet.site_permissions_in_datacenter(from, to).is_some());
         route.map(|route| Ok((source.try_acquire()?, destination(route).try_acquire_owned()?))).transpose()
     }
 
-    /// Adds this connection's permission limit to a call. Returns `None` if the connection does not lead to the call's
-    /// datacenter.
+    /// Restricts a call to the permissions that this connection allows. Returns `None` if the call's datacenter cannot
+    /// be reached through this connection.
     async fn restrict_permissions(&self, mut call: Call) -> Option<Call> {
         let fleet = &self.fleet;
         let limit = match (&self.remote, &fleet.settings.hub_policy) {
@@ -380,7 +390,7 @@ impl Connection {
                 // Keep only the first rule set, because a site sends just one. Extra sets could only restrict the
                 // site's own request, and would add work for the hub.
                 call.caller.limits.truncate(1);
-                Some(fleet.site_permissions_in(name, &call.to)?)
+                Some(fleet.site_permissions_in_datacenter(name, &call.to)?)
             }
             (RemoteEnd::Hub(_), _) if call.to != fleet.identity.datacenter => return None,
             (RemoteEnd::Hub(_), Some(rules)) => Some(RuleSet::deny_by_default(rules.clone())),
@@ -419,11 +429,11 @@ impl Connection {
         match call.operation {
             Operation::Http { method, uri } => {
                 let head = HttpHead { method: &method, uri: uri.into(), token, ..HttpHead::default() };
-                Reply::Http(handlers.http_from_remote(None, head, body.clone()).await)
+                Reply::Http(handlers.handle_http_from_remote(None, head, body.clone()).await)
             }
             Operation::Tunnel { service, host, port } => {
                 let proxy = ProxyAddress { service: service.into(), host: host.into(), port, token: token.into() };
-                let opened = handlers.proxy_from_remote(None, proxy).await;
+                let opened = handlers.open_proxy_connection_for_remote(None, proxy).await;
                 opened.map_or_else(|error| error_reply(StatusCode::FORBIDDEN, error), Reply::Tunnel)
             }
         }

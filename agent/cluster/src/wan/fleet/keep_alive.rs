@@ -5,7 +5,7 @@ use std::io;
 use std::pin::pin;
 use std::time::Duration;
 
-use agent_core::fleet::keep_alive::{IntervalSearch, Probe, ProbeReply, ProbeResult, TcpMove};
+use agent_core::fleet::keep_alive::{IntervalSearch, Probe, ProbeReply, ProbeResult, TcpFallback};
 use agent_core::fleet::trailer;
 use agent_core::fleet::wire::SiteRequest;
 use agent_runtime::env::Stream;
@@ -15,26 +15,28 @@ use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use super::Fleet;
 use crate::wan::exchange::{read_up_to, write};
 
-/// The reason with which a site closes its QUIC connection to move to TCP.
+/// The close reason that a site sends when it closes its QUIC connection to move to TCP.
 pub(super) const MOVE_TO_TCP_REASON: &str = "the site reconnects over TCP, which is cheaper behind its NAT";
 
-/// The delay before the first probe, in which the traffic of a new connection normally ends.
+/// The delay before the first probe. A new connection's initial traffic normally ends within this time.
 const FIRST_PROBE_DELAY: Duration = Duration::from_secs(3);
 
-/// How long before the next keepalive the reply to a probe is due.
-const REPLY_LEAD_TIME: Duration = Duration::from_secs(1);
+/// The time between the expected reply to a probe and the next keepalive.
+const REPLY_TO_KEEP_ALIVE_MARGIN: Duration = Duration::from_secs(1);
 
-/// The time, in addition to a round trip, in which a probe is sent and acknowledged.
-const PROBE_SEND_TIME: Duration = Duration::from_secs(1);
+/// The time allowed for sending a probe and receiving its acknowledgment, in addition to one round trip.
+const PROBE_SEND_ALLOWANCE: Duration = Duration::from_secs(1);
 
-/// How long before the reply is due the site checks that the connection has stayed silent.
-const SILENCE_CHECK_LEAD_TIME: Duration = Duration::from_millis(250);
+/// Shortly before the reply to a probe is due, the site checks that the connection has stayed silent. This is the time
+/// between that check and the expected reply.
+const SILENCE_CHECK_TO_REPLY_MARGIN: Duration = Duration::from_millis(250);
 
-/// The tolerance for a reply that is on time. It is below [`REPLY_LEAD_TIME`], so that a reply which only the next
-/// keepalive lets through is late even if the estimate of the round trip is too high.
+/// How far past its expected time a reply may arrive and still count as on time. The value is below
+/// [`REPLY_TO_KEEP_ALIVE_MARGIN`], so a reply that needs the next keepalive to get through counts as late, even if the
+/// round-trip estimate is too high.
 const REPLY_TOLERANCE: Duration = Duration::from_millis(500);
 
-/// How long a late reply may take after the keepalive. A longer delay indicates an outage.
+/// How long the site waits for a late reply after sending a keepalive. A longer delay indicates an outage.
 const LATE_REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
 const REPLY_BYTES_MAX: usize = 256;
@@ -54,9 +56,9 @@ impl Fleet {
         self.keep_alive_intervals.send_if_modified(|all| all.insert(hub.to_owned(), interval) != Some(interval));
     }
 
-    /// Keeps the path to the hub open. Resolves only to move to TCP, after closing the connection with
-    /// [`MOVE_TO_TCP_REASON`].
-    pub(super) async fn adapt_keep_alive(&self, path: HubPath<'_>, tcp: TcpMove) -> String {
+    /// Keeps the path to the hub open. Returns only when the site should move to TCP. Before returning, closes the
+    /// connection with [`MOVE_TO_TCP_REASON`].
+    pub(super) async fn adapt_keep_alive(&self, path: HubPath<'_>, tcp: TcpFallback) -> String {
         let (HubPath { hub, uplink, .. }, limit) = (path, tcp.dial_interval(self.settings.keep_alive));
         if uplink.transport() == Transport::Tcp {
             return std::future::pending().await;
@@ -107,14 +109,14 @@ impl Fleet {
     }
 }
 
-/// Tests whether the hub can still reach the site at the end of a silent `interval`.
+/// Tests whether the hub can still reach the site after the connection has been silent for `interval`.
 async fn probe(uplink: &Uplink, interval: Duration) -> io::Result<ProbeResult> {
-    let delay = interval.saturating_sub(REPLY_LEAD_TIME);
-    let mut stream = timeout(PROBE_SEND_TIME, send_probe(uplink, delay)).await??;
+    let delay = interval.saturating_sub(REPLY_TO_KEEP_ALIVE_MARGIN);
+    let mut stream = timeout(PROBE_SEND_ALLOWANCE, send_probe(uplink, delay)).await??;
     let (sent, round_trip) = (Instant::now(), Duration::from_micros(uplink.rtt_us().into()));
-    sleep((PROBE_SEND_TIME + round_trip).min(delay / 2)).await;
+    sleep((PROBE_SEND_ALLOWANCE + round_trip).min(delay / 2)).await;
     let datagrams = uplink.traffic_counters().datagrams;
-    sleep_until(sent + delay.saturating_sub(SILENCE_CHECK_LEAD_TIME)).await;
+    sleep_until(sent + delay.saturating_sub(SILENCE_CHECK_TO_REPLY_MARGIN)).await;
     let was_silent = uplink.traffic_counters().datagrams == datagrams;
     let mut reading = pin!(read_up_to(&mut stream, REPLY_BYTES_MAX));
     let (reply, result) = match timeout_at(sent + delay + round_trip + REPLY_TOLERANCE, &mut reading).await {
@@ -146,9 +148,10 @@ pub(super) async fn answer_ping(uplink: &Uplink, ping_trailer: &[u8], mut stream
     let received = uplink.traffic_counters().bytes_received;
     write(&mut stream, &(), &trailer::encode(&ProbeReply {})).await?;
     drop(stream);
-    // The reply has restarted QUIC's idle timer, which would keep a dead site online for another interval. That timer
-    // allows three intervals and 5 seconds, of which the delay has passed.
-    sleep((probe.delay() + REPLY_LEAD_TIME) * 3 + Duration::from_secs(5) - probe.delay()).await;
+    // Enforce the original idle timeout here. Sending the reply has restarted QUIC's idle timer, which would keep a
+    // dead site online for another interval. The timeout is 3 keepalive intervals plus 5 seconds, and the probe's delay
+    // has already used part of it.
+    sleep((probe.delay() + REPLY_TO_KEEP_ALIVE_MARGIN) * 3 + Duration::from_secs(5) - probe.delay()).await;
     if uplink.traffic_counters().bytes_received == received {
         uplink.close("timed out");
     }

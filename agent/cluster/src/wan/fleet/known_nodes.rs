@@ -1,4 +1,5 @@
-//! The task of a site's leader that remembers the site's nodes. The rules are in [`agent_core::fleet::evidence`].
+//! The site leader's task that maintains the stored list of the site's nodes. The rules are in
+//! [`agent_core::fleet::evidence`].
 
 use std::time::Duration;
 
@@ -10,19 +11,19 @@ use tokio::time::sleep;
 
 use super::Fleet;
 
-/// How often the leader looks for nodes that have been gone for long enough to be forgotten.
-const EXPIRY_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
+/// How often the leader checks for nodes that have been gone long enough to be removed from the list.
+const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// The time during which changes are collected into one write.
 const BATCH_DELAY: Duration = Duration::from_millis(200);
 
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// Keeps the remembered nodes current while this server is the leader. This task runs on every server.
+/// Keeps the stored list of nodes current while this server is the leader. This task runs on every server.
 pub(super) async fn run(fleet: &Fleet) {
     let (store, consensus) = (&fleet.deps.store, &fleet.deps.consensus);
     loop {
-        // The feature level is a setting.
+        // Watch the settings too, because the feature level is stored as a setting.
         let records = store.watch(&[Collection::Site, Collection::Setting].map(Topic::documents));
         let (nodes, leadership) = (store.watch(&[Topic::Nodes]), consensus.leadership());
         let may_write = leadership.is_self && fleet.deps.levels.has_reached(ROLLOUTS);
@@ -38,10 +39,10 @@ pub(super) async fn run(fleet: &Fleet) {
         let is_site_leader = may_write && store.read(|state| state.hubs().next().is_some());
         tokio::select! {
             biased;
-            _ = consensus.leadership_changed(&leadership) => {}
+            _ = consensus.wait_for_leadership_change(&leadership) => {}
             () = records, if leadership.is_self => {}
             () = nodes, if is_site_leader => sleep(BATCH_DELAY).await,
-            () = sleep(EXPIRY_INTERVAL), if is_site_leader => {}
+            () = sleep(EXPIRY_CHECK_INTERVAL), if is_site_leader => {}
         }
     }
 }

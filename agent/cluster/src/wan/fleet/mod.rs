@@ -159,7 +159,7 @@ pub struct FleetDeps {
     pub release_files: FileStore,
 }
 
-/// One server's part in a fleet, as hub, as site or as both.
+/// One server's fleet state. The server's datacenter can be a hub, a site or both.
 pub struct Fleet {
     env: Env,
     identity: Identity,
@@ -178,13 +178,14 @@ pub struct Fleet {
     outbox: values::Outbox,
     values: values::ReceivedValues,
     views: status::ViewCache,
-    windows: windows::Windows,
+    windows: windows::MaintenanceWindows,
     buffers: quota::ByteAllowance,
     tunnel_windows: Arc<tunnel_quota::WindowGrowth>,
     delivery: delivery::Delivery,
     releases: releases::Releases,
-    forwards: forward::Forwards,
-    /// The lock that serializes admissions, which would otherwise compete for their invitation's record.
+    forwards: forward::PortForwardState,
+    /// The lock that serializes admissions. Concurrent admissions would otherwise race to update the same invitation
+    /// record.
     admissions: tokio::sync::Mutex<()>,
     relay_limit: parking_lot::Mutex<RelayLimit>,
     /// The endpoint and the current certificate, once the WAN port is open.
@@ -194,7 +195,7 @@ pub struct Fleet {
     server_addresses: watch::Sender<Vec<SocketAddr>>,
     /// The keepalive interval of the latest connection to each hub.
     keep_alive_intervals: watch::Sender<BTreeMap<String, Duration>>,
-    /// The signal that ends the backoff after `join -wan`.
+    /// Notified by `join -wan`, to end the current reconnect backoff early.
     redial: Notify,
 }
 
@@ -217,12 +218,12 @@ impl Fleet {
             outbox: values::Outbox::default(),
             values: values::ReceivedValues::default(),
             views: status::ViewCache::default(),
-            windows: windows::Windows::default(),
+            windows: windows::MaintenanceWindows::default(),
             buffers: quota::ByteAllowance::shared(),
             tunnel_windows: Arc::default(),
             delivery: delivery::Delivery::default(),
             releases: releases::Releases::default(),
-            forwards: forward::Forwards::default(),
+            forwards: forward::PortForwardState::default(),
             admissions: tokio::sync::Mutex::default(),
             relay_limit: parking_lot::Mutex::default(),
             endpoint: watch::Sender::default(),

@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::connections::Route;
 use super::reply::{REPLY_START_BYTES_MAX, Reply, ReplyStart, UNKNOWN_DATACENTER_STATUS};
-use super::tunnel::{self, FlowControl};
+use super::tunnel::{self, FramingTrailer};
 use super::tunnel_quota::{TUNNELS_FROM_HUB_MAX, TUNNELS_FROM_SITE_MAX, TooManyTunnels, Window};
 use super::{Fleet, quota};
 use crate::acl::UnknownToken;
@@ -88,7 +88,7 @@ impl Destination<'_> {
                     "the remote datacenter sent an unexpected type of response to a forwarded HTTP request",
                 ));
             };
-            // A blocking query is authorized again before it returns.
+            // Resolve the token again, because a blocking query must be reauthorized before it returns.
             let before = std::mem::replace(&mut caller, self.resolve_caller(request.authorizer.token()).await);
             if request.method != Method::GET || before == caller {
                 if expires_ms > 0 {
@@ -125,7 +125,7 @@ impl Destination<'_> {
         let deps = &self.fleet.deps;
         let resolve = || deps.access.caller_permissions_in_datacenter(&deps.store, token, self.datacenter);
         match resolve() {
-            // The token may be newer than this server's state.
+            // Retry after a read barrier, because the token may be newer than this server's state.
             Err(UnknownToken) if self.fleet.server().barrier().await.is_ok() => resolve(),
             resolved => resolved,
         }
@@ -172,8 +172,8 @@ impl Fleet {
         self.connections.routes(name)
     }
 
-    /// Returns the routes for a call. A tunnel waits only for a connection that has just been lost, because its proxy may
-    /// have other instances to try.
+    /// Returns the routes for a call. A tunnel waits for a reconnection only if the connection was lost very recently,
+    /// because the calling proxy may have other instances to try.
     async fn routes_for_call(&self, hop: &str, call: &Call) -> Vec<Route> {
         let mut wait = RECONNECT_GRACE;
         if matches!(call.operation, Operation::Tunnel { .. }) {
@@ -183,7 +183,8 @@ impl Fleet {
         self.wait_for_routes(hop, wait).await
     }
 
-    /// Admits a tunnel on a route. A tunnel beyond the limit is not sent, so that it cannot delay other requests.
+    /// Admits a tunnel on a route, or fails if the route is at its tunnel limit. Failing before the tunnel request is
+    /// sent keeps that request from delaying other requests.
     fn admit_outbound_tunnel(&self, hop: &str, route: &Route) -> Result<Window, TooManyTunnels> {
         let tunnels_max = if self.site(hop).is_some() { TUNNELS_FROM_HUB_MAX } else { TUNNELS_FROM_SITE_MAX };
         route.tunnels.admit(tunnels_max, &self.tunnel_windows)
@@ -198,7 +199,7 @@ impl Fleet {
         limit: Option<Duration>,
     ) -> Result<Reply, RemoteError> {
         let request = SiteRequest::Call(call.clone());
-        // The other end would treat a head larger than `HEAD_BYTES_MAX` as malformed.
+        // Fail here, because the other end would treat a head larger than `HEAD_BYTES_MAX` as malformed.
         if postcard::to_allocvec(&request).is_ok_and(|head| head.len() > HEAD_BYTES_MAX) {
             return Err(unreachable_error(
                 "the request is too large to forward (the URL and the ACL token's rules together exceed 64 \
@@ -206,7 +207,7 @@ impl Fleet {
             ));
         }
         let is_tunnel = matches!(call.operation, Operation::Tunnel { .. });
-        let body = if is_tunnel { FlowControl::encode(hop).into() } else { body.clone() };
+        let body = if is_tunnel { FramingTrailer::encode(hop).into() } else { body.clone() };
         let mut failure = ForwardError::Unreachable(OfflineDatacenter(hop).to_string());
         for route in self.routes_for_call(hop, call).await {
             tracing::debug!(server = route.presence.server.node, "forwarding to datacenter {hop}");
@@ -219,7 +220,8 @@ impl Fleet {
                 if is_tunnel {
                     class.mark_as_tunnel();
                 }
-                // The other end may reject a request without reading all of it.
+                // Read the reply even if the write fails, because the other end may reject a request without reading
+                // all of it.
                 let written = write(&mut stream, &request, &body).await;
                 let head = read_up_to(&mut stream, REPLY_START_BYTES_MAX).await;
                 Ok((head.map_err(|error| lost(written.err().unwrap_or(error)))?, stream))
@@ -227,7 +229,7 @@ impl Fleet {
             let result = match timeout(limit.unwrap_or(RESPONSE_TIMEOUT), start).await {
                 Ok(Ok((head, stream))) => match (split_message(&head), window) {
                     (Ok((ReplyStart::Tunnel, trailer)), Some(window)) => {
-                        Ok(Reply::Tunnel(tunnel::open(stream, FlowControl::decode(&trailer, hop), window)))
+                        Ok(Reply::Tunnel(tunnel::open(stream, FramingTrailer::decode(&trailer, hop), window)))
                     }
                     _ => Reply::read(&head, stream, call, self.site(hop).is_some()).await.map_err(lost),
                 },

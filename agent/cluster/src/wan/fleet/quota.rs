@@ -36,7 +36,8 @@ const ALL_SITES_BUFFERED_BYTES_MAX: usize = 128 << 20;
 /// even if other sites have used up the shared allowance.
 const UNCOUNTED_MESSAGE_BYTES_MAX: usize = 8 << 10;
 
-/// The minimum rate of a transfer in bytes per second, which applies after [`TRANSFER_BASE_TIMEOUT`].
+/// The minimum transfer rate, in bytes per second. A transfer gets [`TRANSFER_BASE_TIMEOUT`] plus the time that it
+/// would take at this rate.
 const TRANSFER_BYTES_PER_SECOND_MIN: u64 = 2 << 10;
 const TRANSFER_BASE_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -52,16 +53,16 @@ impl ByteAllowance {
         ByteAllowance(Arc::new(Semaphore::new(SITE_BUFFERED_BYTES_MAX)), SITE_BUFFERED_BYTES_MAX)
     }
 
-    /// Reserves capacity for a message until the result is dropped. A message that exceeds the whole allowance passes
-    /// only if no other message holds a reservation.
+    /// Reserves capacity for a message until the returned permit is dropped. A message that is larger than the whole
+    /// allowance gets a permit only if no other message holds a reservation.
     pub fn reserve(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
         let counted = if bytes <= UNCOUNTED_MESSAGE_BYTES_MAX { 0 } else { bytes.min(self.1) };
         Arc::clone(&self.0).try_acquire_many_owned(u32::try_from(counted).ok()?).ok()
     }
 }
 
-/// Waits until a site that has made `requests` requests and transferred `bytes` may make another request.
-/// Meanwhile flow control holds the site back.
+/// Charges a site for `requests` requests and `bytes` transferred bytes, and waits until the site may make another
+/// request. During the wait, flow control applies backpressure to the site.
 pub(super) async fn throttle(bucket: &mut TokenBucket, requests: usize, bytes: usize, env: &Env) {
     for _ in 0..requests + bytes / BYTES_COUNTED_AS_ONE_REQUEST {
         while !bucket.try_take(SITE_REQUEST_RATE, env.now()) {
@@ -95,7 +96,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_burst_of_250_requests_is_followed_by_50_per_second() {
+    async fn the_rate_limit_allows_a_burst_of_250_requests_and_then_50_per_second() {
         assert_eq!(total_throttle_delay([0; 250]).await, Duration::ZERO);
         assert_eq!(total_throttle_delay([0; 251]).await, Duration::from_millis(20));
         assert_about_seconds(total_throttle_delay([0; 750]).await, 10);

@@ -1,7 +1,8 @@
 //! Tests whether a site could still connect to its hub, without disturbing the open connection.
 //!
-//! The open connection proves too little: a stateful firewall spares it, and blocks only the next one. The test
-//! connection carries a keepalive but no request, so the hub neither admits it nor takes it for a reconnection.
+//! Testing the open connection is not enough, because a stateful firewall lets an established connection continue and
+//! blocks only new connections. The test connection carries a keepalive but no request, so the hub neither admits it
+//! nor mistakes it for a reconnection.
 
 use std::fmt::Display;
 use std::io;
@@ -34,7 +35,8 @@ impl Fleet {
     /// Whether a new connection to any address of the hub works.
     pub(super) async fn can_open_connection(&self, name: &str) -> bool {
         let Some((dialer, _)) = self.endpoint.borrow().clone() else { return false };
-        // A lack of descriptors says nothing about the uplink.
+        // Fall back to the existing port if no new port can be opened, because a lack of file descriptors is not an
+        // uplink failure.
         let dialer = dialer.with_new_port().unwrap_or(dialer);
         let hub = self.deps.store.read(|state| state.hub(name)).map(|record| record.content.known).unwrap_or_default();
         let open = self.connections.local_route(name).map(|route| route.uplink);
@@ -49,8 +51,8 @@ impl Fleet {
         false
     }
 
-    /// Opens a test connection to one address of the hub `name`, and returns the transport that works. Like a real
-    /// attempt, tries the other transport if the first one carries only the handshake.
+    /// Opens a test connection to one address of the hub `name`, and returns the transport that works. If the first
+    /// transport stalls after the handshake, tries the other transport, as a real connection attempt does.
     pub(super) async fn test_address(
         &self,
         dialer: &Dialer,
@@ -71,7 +73,7 @@ impl Fleet {
                 Ok(()) => return Some(uplink.transport()),
                 Err(stalled) => log(&stalled),
             }
-            // The dialer has already tried both transports.
+            // Stop if the dialer fell back to the other transport, because both transports have then been tried.
             if uplink.transport() != prefer {
                 break;
             }

@@ -75,7 +75,7 @@ impl Fleet {
 
     /// Returns the permissions of the site `from` in the datacenter `to`, or `None` if `to` must stay hidden from that
     /// site.
-    pub(super) fn site_permissions_in(&self, from: &str, to: &str) -> Option<RuleSet> {
+    pub(super) fn site_permissions_in_datacenter(&self, from: &str, to: &str) -> Option<RuleSet> {
         let (policies, site) = (self.records.policies(&self.deps.store.snapshot()), self.site(from)?);
         match to == self.identity.datacenter {
             true => Some(policies.permissions_at_hub((from, &site.labels))),
@@ -89,10 +89,10 @@ impl Fleet {
         policy::index(&state).max(state.site_document(site).map_or(0, |document| document.modify_index))
     }
 
-    /// Resolves when [`Fleet::site_permissions_in`] differs from `before`.
+    /// Resolves when [`Fleet::site_permissions_in_datacenter`] differs from `before`.
     pub(super) async fn wait_for_site_permissions_change(&self, from: &str, to: &str, before: &RuleSet) {
         let mut changed = self.deps.store.watch(&[policy::topic(), registry::topic(from), registry::topic(to)]);
-        while self.site_permissions_in(from, to).as_ref() == Some(before) {
+        while self.site_permissions_in_datacenter(from, to).as_ref() == Some(before) {
             (&mut changed).await;
         }
     }

@@ -22,14 +22,14 @@ use crate::wan::exchange::{read_exactly, split_message, write, write_stream_head
 use crate::wan::remote::read_body;
 use crate::wan::serving::until_closed;
 
-/// The status for a datacenter that does not exist, or that the site may not know about.
+/// The status that is returned if a datacenter does not exist, or if the site is not allowed to know about it.
 pub(super) const UNKNOWN_DATACENTER_STATUS: StatusCode = StatusCode::MISDIRECTED_REQUEST;
 
 /// The maximum size of a response body, in bytes.
 pub(super) const BODY_BYTES_MAX: usize = 16 << 20;
 
-/// The maximum size of a site's response that the hub forwards or may parse, in bytes. Only responses to the hub's own
-/// KV reads are limited by `BODY_BYTES_MAX` instead.
+/// The maximum size of a site's response, in bytes, if the hub forwards the response or might parse it. Only responses
+/// to the hub's own KV reads are exempt; they are limited by `BODY_BYTES_MAX`.
 const SITE_RESPONSE_BYTES_MAX: usize = 2 << 20;
 
 /// The maximum size of a streamed site log, in bytes. Size and duration are limited because a client that is left
@@ -58,18 +58,18 @@ pub(super) enum Reply {
     Tunnel(Box<dyn Stream>),
 }
 
-/// The message that starts a reply. Variants are only appended.
+/// The message that starts a reply. New variants must be appended at the end.
 #[derive(Serialize, Deserialize)]
 pub(super) enum ReplyStart<'a> {
-    /// An HTTP response, whose body follows. `length` is `None` only for a log and for a snapshot, which has its own
-    /// checksum.
+    /// An HTTP response, whose body follows. `length` is `None` only for a streamed log or a snapshot. A snapshot has
+    /// its own checksum.
     Http {
         status: u16,
         #[serde(borrow)]
         headers: Vec<(&'a str, &'a [u8])>,
         length: Option<usize>,
     },
-    /// The rest of the stream is the tunnel. A [`super::tunnel::FlowControl`] trailer may follow this message.
+    /// The rest of the stream is the tunnel. A [`super::tunnel::FramingTrailer`] trailer may follow this message.
     Tunnel,
 }
 
@@ -95,7 +95,7 @@ pub(super) async fn write_response(stream: &mut Box<dyn Stream>, response: Respo
 }
 
 impl Reply {
-    /// Reads the rest of the HTTP response to `call` that starts with `message`.
+    /// Reads the HTTP response to `call`. `message` is the start of the response, and the rest is read from `stream`.
     pub(super) async fn read(
         message: &Bytes,
         mut stream: Box<dyn Stream>,
@@ -140,7 +140,7 @@ fn forward_log_stream(stream: Box<dyn Stream>) -> Content {
     Content::Stream(rx.into())
 }
 
-/// Drops the headers with which a site could set cookies, redirect clients or run scripts in the hub's origin.
+/// Drops any headers that a site could use to set cookies, redirect clients or run scripts in the hub's origin.
 fn safe_headers(received: &HeaderMap) -> HeaderMap {
     let is_api_header =
         |name: &str| name.starts_with("x-consul-") || name.starts_with("x-lictor-") || name == "x-cache";

@@ -38,7 +38,7 @@ const NODE_STATUS_LONG_POLL_TIME: Duration = Duration::from_secs(600);
 const BATCH_DELAY: Duration = Duration::from_millis(200);
 
 /// How often the report is rebuilt while the status of a node is overdue.
-const OVERDUE_REBUILD_INTERVAL: Duration = Duration::from_secs(1);
+const REBUILD_INTERVAL_WHILE_STATUS_OVERDUE: Duration = Duration::from_secs(1);
 
 const REPORT_STREAM_RETRY_DELAY: Duration = Duration::from_secs(10);
 
@@ -78,17 +78,20 @@ impl Drop for NodeStatusRequestGuard<'_> {
 
 /// Whether an agent's version sends and receives node statuses.
 pub fn supports_node_statuses(member: &Member) -> bool {
-    level_of(member) >= Some(ROLLOUTS)
+    member_feature_level(member) >= Some(ROLLOUTS)
 }
 
-fn level_of(member: &Member) -> Option<Level> {
+fn member_feature_level(member: &Member) -> Option<Level> {
     member.profile.tags.get(LEVEL_TAG).and_then(|text| text.parse().ok())
 }
 
-/// An agent of version 0.7 ignores the assigned releases, and would report success.
+/// If any release is assigned, adds a problem to the status of each node that runs version 0.7. That version ignores
+/// assigned releases, so such a node would otherwise report success.
 fn add_problems_of_nodes_without_updater(nodes: &mut BTreeMap<String, NodeState>, state: &State, roster: &Roster) {
     let has_releases = LazyCell::new(|| state.assigned_releases() != AssignedReleases::default());
-    for member in roster.members.iter().filter(|member| level_of(member) < Some(SAFE_ROLLOUTS) && *has_releases) {
+    for member in
+        roster.members.iter().filter(|member| member_feature_level(member) < Some(SAFE_ROLLOUTS) && *has_releases)
+    {
         if let Some(NodeState::Reported(status)) = nodes.get_mut(&*member.profile.name) {
             status.problems.push(Problem {
                 kind: ProblemKind::Definition,
@@ -132,8 +135,8 @@ impl Fleet {
             .with_statuses_of_term(leadership.term, |table| table.request_started(node, message, self.env.now()));
         let _request = NodeStatusRequestGuard { fleet: self, node, term: leadership.term };
         self.statuses.changed.send_replace(());
-        // A timeout is the normal outcome.
-        let _ = timeout(NODE_STATUS_LONG_POLL_TIME, self.deps.consensus.leadership_changed(&leadership)).await;
+        // Ignore the result, because this long poll normally ends with a timeout.
+        let _ = timeout(NODE_STATUS_LONG_POLL_TIME, self.deps.consensus.wait_for_leadership_change(&leadership)).await;
         true
     }
 
@@ -162,7 +165,8 @@ impl Fleet {
         let state = self.deps.store.snapshot();
         add_problems_of_nodes_without_updater(&mut nodes, &state, roster);
         let policy = self.settings.hub_policy.clone().map(|rules| Permissions::new(rules, DefaultPolicy::Deny));
-        // The revision numbers of one hub mean nothing to another.
+        // Check whether this hub provides the desired state, because one hub's revision numbers are meaningless to
+        // another hub.
         let is_provider = self.desired_state_hub().as_deref() == Some(hub);
         let definitions = LazyCell::new(|| state.node_definitions().definitions);
         let acl = &self.deps.access.settings;
@@ -208,7 +212,7 @@ pub(super) async fn run(fleet: &Fleet, gossip: &GossipHandle, hub: &str, uplink:
 }
 
 async fn stream_reports(fleet: &Fleet, gossip: &GossipHandle, hub: &str, uplink: &Uplink) -> io::Result<Infallible> {
-    // A new leader may not have applied all earlier writes yet.
+    // Wait for a read barrier, because a new leader may not have applied all earlier writes yet.
     fleet.server().barrier().await.map_err(io::Error::other)?;
     let (mut from_hub, mut to_hub) = tokio::io::split(uplink.open().await.map_err(io::Error::other)?);
     write(&mut to_hub, &SiteRequest::Reports, &[]).await?;
@@ -252,8 +256,8 @@ async fn send_reports(
         let step = if request != std::mem::replace(&mut answered, request) {
             Step::Send(pacer.send(now, snapshot.report))
         } else if pacer.has_sent_no_report() && snapshot.is_incomplete && now < complete_by {
-            // A report sent now would lack the problems of some nodes, and the hub would treat those nodes as
-            // recovered.
+            // Wait for the missing node statuses. A report sent now would lack the problems of some nodes, and the hub
+            // would treat those nodes as recovered.
             Step::Idle
         } else {
             pacer.plan(now, snapshot.report)
@@ -266,7 +270,7 @@ async fn send_reports(
             Step::Wait(due) => Some(due),
             Step::Idle => None,
         };
-        let due = due.into_iter().chain(snapshot.has_timers.then(|| now + OVERDUE_REBUILD_INTERVAL)).min();
+        let due = due.into_iter().chain(snapshot.has_timers.then(|| now + REBUILD_INTERVAL_WHILE_STATUS_OVERDUE)).min();
         tokio::select! {
             biased;
             _ = requests.changed() => {}

@@ -6,7 +6,7 @@ use std::io;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use agent_core::fleet::batches::in_commands;
+use agent_core::fleet::batches::split_into_commands;
 use agent_core::fleet::registry::Site;
 use agent_core::fleet::report::{
     REPORT_BYTES_MAX, Report, ReportUpdate, SavedReport, SiteState, StoredReport, SummaryPool,
@@ -23,7 +23,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::Fleet;
-use super::changed_sites::Visit;
+use super::changed_sites::SitesToVisit;
 use super::connections::Subscription;
 use super::siblings::send_sibling_request;
 use super::sorted_lookup::SortedLookup;
@@ -44,10 +44,11 @@ const SHARED_REPORT_BYTES_MAX: usize = 8 * REPORT_BYTES_MAX;
 
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The minimum time between two passes of the leader over the changed reports.
+/// The minimum time between two of the leader's passes over the changed reports.
 const SAVE_DELAY: Duration = Duration::from_secs(15);
 
-/// When each site's changed report must be written to Raft, for the reports that are not due yet.
+/// The time at which each site's changed report must be written to Raft. The map contains only reports that are not due
+/// yet.
 type DueTimes = BTreeMap<String, UnixMs>;
 
 /// Why a site did not send its report on request.
@@ -86,7 +87,7 @@ impl ReportTable {
         let document = state.report_document(name)?;
         if self.saved.get(name).is_none_or(|(index, _)| *index != document.modify_index) {
             let mut saved = SavedReport::decode(&document)?;
-            // Equal reports share their memory.
+            // If the received report equals the saved report, let the two share one allocation.
             if let Some(received) = self.received.get(name).filter(|received| **received == saved.stored) {
                 saved.stored = received.clone();
             }
@@ -101,7 +102,7 @@ impl ReportTable {
         newest_report(site, received.as_ref(), self.saved_report(state, name))
     }
 
-    /// Does what [`ReportTable::current`] does for each site, in one pass over the tables.
+    /// Sets each site's report to the result of [`ReportTable::current`], using a single pass over the tables.
     fn add_reports(&mut self, state: &State, sites: &mut [SiteState]) {
         let (mut received, mut saved) = (SortedLookup::new(self.received.iter()), SortedLookup::new(self.saved.iter()));
         let (mut documents, mut undecoded) = (SortedLookup::new(state.report_documents()), Vec::new());
@@ -127,7 +128,8 @@ impl ReportTable {
     }
 }
 
-/// Returns the newer of two reports, ignoring those of a site's former devices.
+/// Returns the newer of the received report and the saved report. Ignores a report that came from a former device of
+/// the site.
 fn newest_report(site: &Site, received: Option<&StoredReport>, saved: Option<&SavedReport>) -> Option<StoredReport> {
     let received = received.filter(|stored| stored.belongs_to(site));
     let saved = saved.map(|saved| &saved.stored).filter(|stored| stored.belongs_to(site));
@@ -144,7 +146,7 @@ impl Reports {
         self.0.lock().current(state, name, site)
     }
 
-    /// Gives each site the last report of its current device. `sites` must be sorted by name.
+    /// Sets each site's `report` field to the last report of the site's current device. `sites` must be sorted by name.
     pub fn add_reports(&self, state: &State, sites: &mut [SiteState]) {
         self.0.lock().add_reports(state, sites);
     }
@@ -172,7 +174,7 @@ impl Fleet {
     /// Asks a site to build and send a report now, regardless of the site's report pacing.
     ///
     /// # Errors
-    /// See [`RefreshError`].
+    /// The site is offline or did not respond. See [`RefreshError`].
     pub async fn refresh_report(&self, site: &str) -> Result<Arc<Report>, RefreshError> {
         let route = self.site(site).and_then(|_| self.connections.routes(site).into_iter().next());
         let route = route.ok_or(RefreshError::Offline)?;
@@ -201,7 +203,7 @@ impl Fleet {
                     requests.sent.send_modify(|number| *number += 1);
                     break (requests.answered.subscribe(), *requests.sent.borrow());
                 }
-                // The site opens its stream right after the handshake.
+                // If the site is connected, wait for its report stream, which the site opens right after the handshake.
                 self.connections.local_route(site)?;
                 sleep(Duration::from_millis(100)).await;
             };
@@ -230,9 +232,9 @@ impl Fleet {
         end
     }
 
-    /// Asks a site of version 0.7 for a report when it is relabeled, and again when its window opens. Such a site
-    /// reports nothing when it gets other items of the same revision, so only its response shows that it was connected
-    /// to receive them.
+    /// Requests a report from a version 0.7 site when the site's labels change, and again when its maintenance window
+    /// opens. Such a site sends no report if its items change while the revision stays the same. The requested report
+    /// is therefore the only evidence that the site was connected and could receive the new items.
     async fn request_reports_after_relabeling(
         &self,
         site: &str,
@@ -296,20 +298,21 @@ impl Fleet {
         stream: &Arc<ReportRequestCounters>,
     ) -> Option<()> {
         let record = self.site(name)?;
-        let are_labels_known = self.report(name).is_some_and(|previous| previous.labels_for(report).is_some());
+        let are_labels_known =
+            self.report(name).is_some_and(|previous| previous.labels_if_same_items(report).is_some());
         let items = if are_labels_known || report.details.bundle.is_empty() {
             None
         } else {
             self.items_digest(name, &record, report.applied).await
         };
-        // The device may have been replaced in the meantime.
+        // Read the site's record again, because the device may have been replaced during the `await` above.
         let (site, state) = (self.site(name)?, self.deps.store.snapshot());
         let is_delivering = self.window_status(name, &site).is_none_or(|window| !window.is_closed());
         let route = self.connections.local_route(name);
         let mut table = self.reports.0.lock();
         let previous = table.current(&state, name, &site);
         let mut stored = StoredReport::new(previous.as_ref(), Arc::clone(report), device_ms, self.env.clock.wall_ms())
-            .or_labels(&record.labels, items, is_delivering);
+            .with_labels_if_items_applied(&record.labels, items, is_delivering);
         if !stored.belongs_to(&site) || !table.streams.get(name)?.ptr_eq(&Arc::downgrade(stream)) {
             return None;
         }
@@ -321,7 +324,7 @@ impl Fleet {
         Some(())
     }
 
-    /// Adds the uncounted traffic of a connection to the monthly count that accompanies the site's report.
+    /// Adds a connection's traffic since the previous count to the monthly total that is stored with the site's report.
     pub(super) fn count_traffic(&self, name: &str, uplink: &Uplink) {
         let Some(site) = self.site(name) else { return };
         let (state, mut table) = (self.deps.store.snapshot(), self.reports.0.lock());
@@ -332,8 +335,8 @@ impl Fleet {
         self.connections.signal_site_change(&name);
     }
 
-    /// Stores a report shared by another hub server. The site's record may not have reached this server yet, so the
-    /// device is checked when the report is read.
+    /// Stores a report that another hub server has shared. The site's record may not have reached this server yet, so
+    /// the check that the report belongs to the site's current device is deferred until the report is read.
     fn store_report_from_sibling(&self, name: ServerName, mut stored: StoredReport) {
         self.reports.0.lock().summaries.share(&mut stored.report);
         let current_ms = self.site(&name).and_then(|site| Some(site.device.as_ref()?.since_ms));
@@ -395,12 +398,12 @@ impl Fleet {
             due.extract_if(.., |_, due_ms| *due_ms <= now_ms).for_each(|(name, _)| changed.revisit(&name));
             let visit = self.deps.store.read(|state| changed.take(state));
             self.evict_reports(&visit);
-            if matches!(visit, Visit::All) {
+            if matches!(visit, SitesToVisit::All) {
                 due.clear();
             }
             let ops = if leadership.is_self { self.due_report_writes(&visit, &mut due, false) } else { Vec::new() };
             let mut delay = due.values().min().map(|due_ms| Duration::from_millis(due_ms.saturating_sub(now_ms)));
-            for batch in in_commands(ops) {
+            for batch in split_into_commands(ops) {
                 if let Err(error) = self.server().write_documents(batch).await {
                     tracing::warn!(%error, "could not store the reports of the sites; retrying");
                     changed.revisit_all();
@@ -412,31 +415,33 @@ impl Fleet {
                 biased;
                 _ = changes.changed() => {}
                 () = &mut records => {}
-                _ = self.deps.consensus.leadership_changed(&leadership) => {}
+                _ = self.deps.consensus.wait_for_leadership_change(&leadership) => {}
                 () = sleep(delay.unwrap_or_default()), if delay.is_some() => {}
             }
         }
     }
 
-    /// Counts the remaining traffic before a shutdown. The leader then writes every changed report to Raft at once.
+    /// Prepares for a shutdown: adds each connection's remaining traffic to its site's total. If this server is the
+    /// leader, then writes every changed report to Raft at once.
     pub async fn save_reports(&self) {
         self.connections.all_local_routes().iter().for_each(|(name, route)| self.count_traffic(name, &route.uplink));
         if !self.deps.consensus.leadership().is_self {
             return;
         }
-        let ops = self.due_report_writes(&Visit::All, &mut DueTimes::new(), true);
-        for batch in in_commands(ops) {
+        let ops = self.due_report_writes(&SitesToVisit::All, &mut DueTimes::new(), true);
+        for batch in split_into_commands(ops) {
             if let Err(error) = self.server().write_documents(batch).await {
                 return tracing::warn!(%error, "could not store the reports of the sites before shutting down");
             }
         }
     }
 
-    fn evict_reports(&self, visit: &Visit) {
-        // A site that still has a current report leaves nothing to evict.
+    fn evict_reports(&self, visit: &SitesToVisit) {
+        // A pass over selected sites skips the scan if each of those sites still has a current report, because there is
+        // then no report to evict.
         let is_needed = match visit {
-            Visit::All => true,
-            Visit::Only(names) => names.iter().any(|name| self.report(name).is_none()),
+            SitesToVisit::All => true,
+            SitesToVisit::Only(names) => names.iter().any(|name| self.report(name).is_none()),
         };
         if !is_needed {
             return self.reports.0.lock().summaries.evict_unused();
@@ -444,22 +449,24 @@ impl Fleet {
         let (state, mut table) = (self.deps.store.snapshot(), self.reports.0.lock());
         table.streams.retain(|_, stream| stream.strong_count() > 0);
         table.saved.retain(|name, _| state.report_document(name).is_some());
-        // Also keep the report of any connected site, because its record may not have been replicated to this server
-        // yet.
+        // Also keep the report of any connected site, because the site's registry record may not have been replicated
+        // to this server yet.
         let is_current =
             |name: &str, stored: &StoredReport| self.site(name).is_some_and(|site| stored.belongs_to(&site));
         table.received.retain(|name, stored| is_current(name, stored) || self.is_connected(name));
         table.summaries.evict_unused();
     }
 
-    /// Returns the report writes that are due, and enters the later ones in `due`. With `is_final`, every changed
-    /// report is due. Writes that only update a traffic count come last, because a shutdown may not wait for them all.
-    fn due_report_writes(&self, visit: &Visit, due: &mut DueTimes, is_final: bool) -> Vec<DocumentOp> {
+    /// Returns the report writes that are due, and records the times of later writes in `due`. If `is_final` is set,
+    /// every changed report is due. Writes that only update a traffic count come last, because a shutdown may not wait
+    /// for all writes.
+    fn due_report_writes(&self, visit: &SitesToVisit, due: &mut DueTimes, is_final: bool) -> Vec<DocumentOp> {
         let (state, now_ms) = (self.deps.store.snapshot(), self.env.clock.wall_ms());
         let (mut ops, mut traffic_ops) = (Vec::new(), Vec::new());
-        for SiteState { name, connection, desired, record, .. } in self.visited_states(visit) {
+        for SiteState { name, connection, desired, record, .. } in self.states_of_sites_to_visit(visit) {
             due.remove(&name);
-            // The listed report may name a revision that the hub withholds. Only what the site has sent is saved.
+            // Save only the report that the site has sent. The report in `SiteState` may also name a revision that the
+            // hub withholds.
             let Some(stored) = self.reports.current(&state, &name, &record) else {
                 ops.extend(state.report_document(&name).map(|_| SavedReport::delete(&name)));
                 continue;
@@ -474,7 +481,8 @@ impl Fleet {
             });
             if due_ms.is_none_or(|due_ms| due_ms > now_ms && !is_final) {
                 let mut table = self.reports.0.lock();
-                let updated = table.saved_report(&state, &name).and_then(|it| it.with_traffic_of(&stored, is_final));
+                let updated =
+                    table.saved_report(&state, &name).and_then(|it| it.with_traffic_update_if_due(&stored, is_final));
                 traffic_ops.extend(updated.map(|updated| updated.put(&name)));
             }
             match due_ms {

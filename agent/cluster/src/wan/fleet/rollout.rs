@@ -20,7 +20,9 @@ use super::Fleet;
 /// batches.
 const STEP_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The minimum time between two such steps for each site, which keeps their share of the CPU constant in a large fleet.
+/// The interval per site between two rollout steps that write nothing. The actual interval is this value times the
+/// number of sites, but at least `STEP_INTERVAL`. The CPU share of those steps therefore stays constant in a large
+/// fleet.
 const STEP_INTERVAL_PER_SITE: Duration = Duration::from_micros(40);
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -39,7 +41,7 @@ pub(super) async fn run(fleet: &Arc<Fleet>) {
         let leadership = fleet.deps.consensus.leadership();
         tokio::select! {
             biased;
-            _ = fleet.deps.consensus.leadership_changed(&leadership) => {}
+            _ = fleet.deps.consensus.wait_for_leadership_change(&leadership) => {}
             () = drive_rollouts(fleet), if leadership.is_self => {}
         }
     }
@@ -87,7 +89,7 @@ async fn drive_rollouts(fleet: &Arc<Fleet>) {
 
 /// Writes the operations of one controller step. After a failure, waits for `RETRY_DELAY`.
 async fn store_progress(fleet: &Fleet, before: &Rollout, ops: Vec<DocumentOp>) {
-    match fleet.server().write_documents(fleet.with_history(ops)).await {
+    match fleet.server().write_documents(fleet.append_history_ops(ops)).await {
         Ok(true) => log_change(before, &fleet.deps.store.read(State::rollout_head).unwrap_or_default().rollout),
         Ok(false) => {}
         Err(error) => {
@@ -144,13 +146,14 @@ fn log_change(before: &Rollout, after: &Rollout) {
 impl Fleet {
     /// Returns the admitted sites in the form that the rollout controller uses.
     pub fn rollout_sites(&self) -> Sites {
-        let (sites, has_windows) = (self.observed_states(&self.deps.store.snapshot()), self.has_windows());
+        let (sites, has_windows) =
+            (self.site_states_without_desired_revisions(&self.deps.store.snapshot()), self.has_windows());
         let admitted = sites.into_iter().filter(|site| site.record.device.is_some());
         let facts = admitted.map(|SiteState { name, record, connection, report, .. }| {
             let stored = connection.and(report);
             let (report, attribution) = stored.map(|stored| (stored.report, stored.attribution)).unzip();
             let attribution = attribution.unwrap_or_default();
-            let window = if has_windows { self.rollout_window(&name, &record) } else { None };
+            let window = if has_windows { self.window_delaying_rollout(&name, &record) } else { None };
             let (is_outside_window, window_opens_ms) = (window.is_some(), window.and_then(|window| window.opens_ms()));
             (name, SiteFacts { record, report, attribution, is_outside_window, window_opens_ms })
         });

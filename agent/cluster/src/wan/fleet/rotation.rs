@@ -1,7 +1,7 @@
-//! Carries CA rotations across site connections, in both directions.
+//! Propagates CA rotations across site connections, in both directions.
 //!
-//! A hub announces its new CA on each open connection. A site connects again, because its CA is its identity: see
-//! [`agent_core::fleet::succession`].
+//! A hub announces its new CA on each open connection. A site with a new CA reconnects instead, because the CA is the
+//! site's identity: see [`agent_core::fleet::succession`].
 
 use agent_core::backoff::with_jitter;
 use agent_core::ca::rotation::current_ca_topic;
@@ -18,12 +18,12 @@ use crate::ServerError;
 use crate::wan::links::Links;
 use crate::wan::trust::verify_against_pinned_ca;
 
-/// The maximum number of certificates of a site's chain that are compared with the registry.
-const CHAIN_MAX: usize = 32;
+/// The maximum number of certificates in a site's chain that the hub compares with the registry.
+const CHAIN_CERTIFICATES_MAX: usize = 32;
 
 impl Fleet {
-    /// Sends a site the hub's CA whenever it differs from `announced`. Resolves with a reason to close the connection if
-    /// the site accepts a CA only in a handshake.
+    /// Sends a site the hub's CA whenever that CA differs from `announced`. If the site's version accepts a CA only in
+    /// a handshake, returns a reason for closing the connection, so that the site reconnects.
     pub(super) async fn announce_new_ca(&self, links: &Links, mut announced: Digest, uplink: &Uplink) -> String {
         let (mut changed, mut backoff) = (self.deps.store.watch(&[current_ca_topic()]), BACKOFF);
         let current = || {
@@ -69,16 +69,23 @@ impl Fleet {
         verify_against_pinned_ca(ca, &uplink.chain, &hello.site, &self.identity).ok().map(|_| PinnedCa::new(ca))
     }
 
-    /// Returns the former CA by which the hub knows an unregistered device, if that CA has cross-signed `presented`.
-    pub(super) fn known_predecessor(&self, uplink: &Uplink, hello: &Hello, presented: &PinnedCa) -> Option<PinnedCa> {
-        let chain: Vec<_> = uplink.chain.iter().take(CHAIN_MAX).map(|certificate| PinnedCa::new(certificate)).collect();
+    /// For an unregistered device that presents the CA `presented`, returns the earlier CA that the hub has on record
+    /// for the device. Returns `None` unless that earlier CA has cross-signed `presented`.
+    pub(super) fn known_predecessor_ca(
+        &self,
+        uplink: &Uplink,
+        hello: &Hello,
+        presented: &PinnedCa,
+    ) -> Option<PinnedCa> {
+        let chain: Vec<_> =
+            uplink.chain.iter().take(CHAIN_CERTIFICATES_MAX).map(|certificate| PinnedCa::new(certificate)).collect();
         let former = self.deps.store.read(|state| succession::known_predecessor(state, hello, presented, &chain))?;
         verify_against_pinned_ca(&former.der(), &uplink.chain, &hello.site, &self.identity).ok().map(|_| former)
     }
 
-    /// Pins the CA that a device presents in place of `known`, which has authenticated the device. Returns the device's
-    /// identity from now on.
-    pub(super) async fn follow_site_ca(
+    /// If a device presents a new CA, pins the new CA in place of `known`. `known` is the CA that authenticated the
+    /// device. Returns the CA that identifies the device from now on.
+    pub(super) async fn pin_rotated_site_ca(
         &self,
         uplink: &Uplink,
         hello: &Hello,
@@ -88,7 +95,7 @@ impl Fleet {
         let Some(next) = has_rotated.then(|| self.presented_ca(uplink, hello)).flatten() else { return Ok(known) };
         while let Some(op) = self.deps.store.read(|state| succession::follow(state, &hello.site, &known, &next)) {
             let is_registered = self.site(&hello.site).is_some_and(|site| site.admits(&known));
-            let ops = if is_registered { self.with_history(vec![op]) } else { vec![op] };
+            let ops = if is_registered { self.append_history_ops(vec![op]) } else { vec![op] };
             if self.server().write_documents(ops).await? {
                 tracing::info!(site = hello.site, fingerprint = next.fingerprint(), "stored the new CA of a site");
                 return Ok(next);

@@ -1,7 +1,7 @@
 //! Shares site connections between the servers of one datacenter, over their WAN connections to each other.
 //!
-//! Each server streams the changes to its own connections, and relays the other servers' requests. The same mechanism
-//! lets any hub server reach any site, and a site's followers reach the hub through their leader.
+//! Each server streams updates about its own connections to the other servers, and relays their requests. Any hub
+//! server can therefore reach any site. In the same way, a site's followers reach the hub through their leader.
 
 use std::io;
 use std::sync::Arc;
@@ -31,8 +31,9 @@ const PING_TIMEOUT: Duration = Duration::from_secs(3);
 /// The time limit for having another server of this datacenter ping a site.
 const CHALLENGE_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// The time limit for having another server close a site's former connection. That server may have failed.
-const RECONNECTION_NOTICE_TIMEOUT: Duration = Duration::from_millis(500);
+/// The time limit for having another server close a site's former connection. The limit is needed because that server
+/// may have failed.
+const CLOSE_FORMER_CONNECTION_TIMEOUT: Duration = Duration::from_millis(500);
 
 const MESSAGE_BYTES_MAX: usize = 4 << 10;
 
@@ -83,8 +84,8 @@ impl Route {
 }
 
 impl Fleet {
-    /// Tracks the connections, reports and values of another server of this datacenter until the connection to that server
-    /// ends. A server that runs version 0.6 ends the stream at once.
+    /// Tracks the connections, reports and values of another server of this datacenter until the connection to that
+    /// server ends. A server that runs version 0.6 ends the stream at once.
     pub(super) async fn track_sibling(self: Arc<Self>, sibling: Uplink) {
         self.releases.add_sibling(&sibling);
         let reports = async {
@@ -121,8 +122,8 @@ impl Fleet {
         }
     }
 
-    /// Closes this server's connection to a site if another server also has a working connection to that site, and that
-    /// server's name sorts first.
+    /// Closes this server's connection to a site if another server has a working connection to the same site, and the
+    /// other server's name sorts first.
     pub(super) async fn close_if_duplicate(&self, name: &str) {
         let Some(own) = self.connections.local_route(name) else { return };
         let routes = self.connections.routes(name);
@@ -140,7 +141,7 @@ impl Fleet {
             return self.answer_challenge(&challenge).await;
         }
         let is_reconnection = route.presence.instance == challenge.instance;
-        let limit = if is_reconnection { RECONNECTION_NOTICE_TIMEOUT } else { CHALLENGE_TIMEOUT };
+        let limit = if is_reconnection { CLOSE_FORMER_CONNECTION_TIMEOUT } else { CHALLENGE_TIMEOUT };
         let asked = async {
             receive(&mut send_sibling_request(&route.uplink, SiblingRequest::Challenge(challenge)).await?).await
         };

@@ -1,9 +1,10 @@
-//! Joins tables that are sorted by site name in one pass. A search for each site would dominate the cost of a fleet query.
+//! Joins tables in one pass, using their order by site name. Searching the tables separately for each site would
+//! dominate the cost of a fleet query.
 
 use std::cmp::Ordering;
 use std::iter::Peekable;
 
-/// Looks up names in ascending order, in entries that are sorted by name.
+/// A cursor over entries that are sorted by name. Names must be looked up in ascending order.
 pub(super) struct SortedLookup<I: Iterator>(Peekable<I>);
 
 impl<K: AsRef<str>, V, I: Iterator<Item = (K, V)>> SortedLookup<I> {
@@ -28,7 +29,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_missing_name_skips_no_later_entry() {
+    fn looking_up_a_missing_name_does_not_skip_later_entries() {
         let mut lookup = SortedLookup::new([("b", 1), ("c", 2), ("shop", 3), ("shop-1", 4), ("x", 5)].into_iter());
         let found = ["a", "b", "d", "shop-1", "w", "x", "z"].map(|name| lookup.advance_to(name));
         assert_eq!(found, [None, Some(1), None, Some(4), None, Some(5), None]);

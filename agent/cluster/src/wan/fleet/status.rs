@@ -19,7 +19,7 @@ use tokio::sync::watch;
 use super::Fleet;
 use crate::wan::LinkView;
 
-/// How long a duplicate device stays listed. A rejected device retries within 15 minutes.
+/// How long a duplicate device stays listed. This exceeds the 15 minutes within which a rejected device retries.
 const DUPLICATE_DEVICE_RETENTION_MS: u64 = 20 * 60 * 1000;
 
 /// How far the clock of another hub server may be ahead.
@@ -45,7 +45,7 @@ impl ViewCache {
     }
 }
 
-fn unobserved_state(name: String, record: Arc<Site>) -> SiteState {
+fn site_state_from_record(name: String, record: Arc<Site>) -> SiteState {
     SiteState { name, record, connection: None, desired: None, report: None, has_outdated_items: false }
 }
 
@@ -105,8 +105,9 @@ impl Fleet {
     }
 
     /// Returns this server's index for blocking fleet queries. The client's index, `of_client`, may come from another
-    /// server and be higher. In that case, this server's index advances past it, unless it is implausibly high.
-    pub fn query_index(&self, of_client: Index) -> Index {
+    /// server and be higher. In that case, this server's index advances past `of_client`, unless `of_client` is
+    /// implausibly high.
+    pub fn blocking_query_index(&self, of_client: Index) -> Index {
         let replicated =
             self.deps.store.read(|state| state.documents_change_index(Collection::Site) + Targets::index(state));
         let (theirs, changes) = (of_client.saturating_sub(replicated), &self.connections.changes);
@@ -122,16 +123,17 @@ impl Fleet {
         self.targets.get(state)
     }
 
-    /// Returns the state of every site in the registry, sorted by name, without what depends on its desired revision.
-    pub(super) fn observed_states(&self, state: &State) -> Vec<SiteState> {
+    /// Returns the state of every site in the registry, sorted by name. Omits the data that depends on a site's desired
+    /// revision.
+    pub(super) fn site_states_without_desired_revisions(&self, state: &State) -> Vec<SiteState> {
         let records = self.records.all_sites(state).into_iter();
-        let mut sites: Vec<SiteState> = records.map(|(name, record)| unobserved_state(name, record)).collect();
-        self.connections.add_connections(&mut sites);
+        let mut sites: Vec<SiteState> = records.map(|(name, record)| site_state_from_record(name, record)).collect();
+        self.connections.fill_in_connections(&mut sites);
         self.reports.add_reports(state, &mut sites);
         sites
     }
 
-    fn add_desired_revisions(&self, state: &State, sites: &mut [SiteState]) {
+    fn fill_in_desired_revisions(&self, state: &State, sites: &mut [SiteState]) {
         let (targets, mut relabeled) = (self.current_targets(state), self.views.relabeled.lock());
         for site in &mut *sites {
             let targets = targets.as_ref().filter(|_| site.record.device.is_some());
@@ -139,14 +141,14 @@ impl Fleet {
             site.has_outdated_items = relabeled.has_outdated_items(state, site);
         }
         drop(relabeled);
-        self.add_withheld_revisions(state, sites);
+        self.add_withheld_revisions_to_reports(state, sites);
     }
 
     /// Returns the state of every site in the registry, sorted by name.
     pub fn site_states(&self) -> Vec<SiteState> {
         let state = self.deps.store.snapshot();
-        let mut sites = self.observed_states(&state);
-        self.add_desired_revisions(&state, &mut sites);
+        let mut sites = self.site_states_without_desired_revisions(&state);
+        self.fill_in_desired_revisions(&state, &mut sites);
         sites
     }
 
@@ -156,9 +158,9 @@ impl Fleet {
         let mut site = SiteState {
             connection: self.connections.newest_connection_details(name).filter(|_| record.device.is_some()),
             report: self.reports.current(&state, name, &record),
-            ..unobserved_state(name.to_owned(), record)
+            ..site_state_from_record(name.to_owned(), record)
         };
-        self.add_desired_revisions(&state, std::slice::from_mut(&mut site));
+        self.fill_in_desired_revisions(&state, std::slice::from_mut(&mut site));
         Some(site)
     }
 
@@ -220,12 +222,12 @@ impl Fleet {
         self.all_records().iter().map(|(_, site)| site.pending.len()).sum()
     }
 
-    /// Whether any local server is connected to this site or hub.
+    /// Whether any server of this datacenter is connected to the named site or hub.
     pub fn is_connected(&self, name: &str) -> bool {
         self.connections.newest_connection_details(name).is_some()
     }
 
-    /// One server of each site and of each connected hub, in the form of a WAN pool member.
+    /// Returns one server for each site and for each connected hub, described as a WAN pool member.
     pub fn members(&self) -> Vec<(Server, Status)> {
         let listed = |name: String| match self.connections.newest_connection_details(&name) {
             Some(presence) => Some((wan_pool_member(&name, &presence.server, presence.address), Status::Alive)),

@@ -8,8 +8,9 @@ use agent_core::state::State;
 use agent_core::state::tables::Index;
 use parking_lot::Mutex;
 
-/// The number of cached versions. While a stage fills, thousands of deliveries still work with earlier snapshots of the
-/// state. With a single version, nearly each of them would load the targets again.
+/// The number of cached versions of the targets. While sites are added to a rollout stage, thousands of deliveries
+/// still use earlier snapshots of the state. If only one version were cached, almost every delivery would load the
+/// targets again.
 const VERSIONS_MAX: usize = 4;
 
 /// The targets by [`Targets::index`], in the order in which they were loaded.
@@ -17,7 +18,7 @@ const VERSIONS_MAX: usize = 4;
 pub(super) struct TargetsCache(Mutex<VecDeque<(Index, Option<Arc<Targets>>)>>);
 
 impl TargetsCache {
-    /// Returns what [`Targets::load`] returns for `state`.
+    /// Returns the cached result of [`Targets::load`] for `state`, and loads it if necessary.
     pub fn get(&self, state: &State) -> Option<Arc<Targets>> {
         let (mut versions, index) = (self.0.lock(), Targets::index(state));
         if let Some((_, targets)) = versions.iter().find(|(cached, _)| *cached == index) {
@@ -60,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn alternating_snapshots_each_get_their_own_targets_without_loading_them_again() {
+    fn rollout_targets_stay_cached_when_lookups_alternate_between_two_snapshots() {
         let older = with_stable_revision(State::default(), 1);
         let newer = with_stable_revision(older.clone(), 2);
         let cache = TargetsCache::default();

@@ -16,7 +16,7 @@ use super::{Fleet, accept, dial, known_nodes, rollout};
 use crate::rpc::frame::ProxyAddress;
 use crate::wan::exchange::SiblingRequest;
 use crate::wan::links::Links;
-use crate::wan::site_connections::{ServeSite, SiteConnections, SiteRoute};
+use crate::wan::site_connections::{ServeSiteFuture, SiteConnections, SiteRoute};
 use crate::wan::{FailureView, RemoteError};
 
 impl SiteConnections for Fleet {
@@ -50,7 +50,7 @@ impl SiteConnections for Fleet {
         links: &'a Arc<Links>,
         uplink: &'a Uplink,
         tls: &'a WanTls,
-    ) -> BoxFuture<'a, Result<ServeSite, String>> {
+    ) -> BoxFuture<'a, Result<ServeSiteFuture, String>> {
         Box::pin(async move {
             let site = accept::handshake(&self, links, uplink, tls).await?;
             Ok(site.serve(self, Arc::clone(links), uplink.clone()))
@@ -61,7 +61,7 @@ impl SiteConnections for Fleet {
         Box::pin(self.join_hub(invitation))
     }
 
-    fn follow_sibling(self: Arc<Self>, sibling: Uplink) -> BoxFuture<'static, ()> {
+    fn track_sibling_site_connections(self: Arc<Self>, sibling: Uplink) -> BoxFuture<'static, ()> {
         Box::pin(self.track_sibling(sibling))
     }
 
@@ -90,7 +90,7 @@ impl SiteConnections for Fleet {
         self.has_reached_joined_hub(uplink)
     }
 
-    fn cluster_of(&self, name: &str) -> Option<Arc<str>> {
+    fn cluster_id_of(&self, name: &str) -> Option<Arc<str>> {
         Some(self.connections.newest_connection_details(name)?.server.cluster.as_str().into())
     }
 

@@ -1,8 +1,8 @@
 //! The flow control of a mesh tunnel on a site connection.
 //!
 //! QUIC gives every stream the same window, and a few hundred stalled streams with that window exceed the memory of a
-//! small device. A tunnel therefore has a window of its own (`tunnel_quota.rs`). The receiver takes all data out of
-//! QUIC at once, and returns credit to the sender as its application reads.
+//! small device. A tunnel therefore has a window of its own (`tunnel_quota.rs`). The receiver reads all data from the
+//! QUIC stream immediately, and returns credit to the sender as the receiving application consumes the data.
 //!
 //! Each frame starts with a big-endian `u16`:
 //!
@@ -12,7 +12,8 @@
 //! 0x8000 + n     the other side may send n more KiB
 //! ```
 //!
-//! The two ends agree on frames with a [`FlowControl`] trailer. With version 0.7, the stream carries plain bytes.
+//! The two ends negotiate the use of frames through a [`FramingTrailer`] trailer. If either end runs version 0.7, the
+//! stream carries plain bytes.
 
 use std::collections::VecDeque;
 use std::io::{self, Read};
@@ -29,37 +30,39 @@ use tokio::time::Instant;
 
 use super::tunnel_quota::{WINDOW_MAX, Window};
 
-const END: u16 = 0;
-const CREDIT: u16 = 0x8000;
+const END_FRAME_HEADER: u16 = 0;
+const CREDIT_FRAME_FLAG: u16 = 0x8000;
 const HEADER_BYTES: usize = size_of::<u16>();
 
 /// The size of the copy buffers, and of the largest frame that this version sends.
 const CHUNK_BYTES: usize = 8 << 10;
 
-/// The trailer with which a tunnel request offers frames, and with which the reply accepts them.
+/// The trailer that negotiates frames. A tunnel request includes it to offer frames, and the reply includes it to
+/// accept them.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct FlowControl {
-    /// The datacenter that receives the request. A hub of version 0.7 forwards the trailer to another site without
-    /// using frames itself, so that site must ignore the offer.
+pub(super) struct FramingTrailer {
+    /// The datacenter for which the offer is intended. Any other datacenter must ignore the offer, because a version
+    /// 0.7 hub forwards the trailer to another site without using frames itself.
     frames_with: String,
 }
 
-impl FlowControl {
+impl FramingTrailer {
     pub fn encode(datacenter: &str) -> Vec<u8> {
-        trailer::encode(&FlowControl { frames_with: datacenter.to_owned() })
+        trailer::encode(&FramingTrailer { frames_with: datacenter.to_owned() })
     }
 
-    /// Returns the framing that the bytes after a tunnel request to `datacenter`, or after its reply, ask for.
+    /// Returns the framing that a trailer requests. `bytes` is the trailer of a tunnel request to `datacenter`, or the
+    /// trailer of the reply.
     pub fn decode(bytes: &[u8], datacenter: &str) -> Framing {
-        match trailer::decode::<FlowControl>(bytes) {
+        match trailer::decode::<FramingTrailer>(bytes) {
             Ok(Some(offer)) if offer.frames_with == datacenter => Framing::Frames,
             _ => Framing::Plain,
         }
     }
 }
 
-/// What the stream of a tunnel carries.
+/// The format of the data on a tunnel's stream: plain bytes or frames.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Framing {
     Plain,
@@ -100,7 +103,7 @@ pub(super) async fn copy(
 
 struct Tunnel {
     to_remote: tokio::sync::Mutex<WriteHalf<Box<dyn Stream>>>,
-    /// The bytes that this side may send.
+    /// The number of bytes that this side may still send.
     credit: Semaphore,
     inbox: Mutex<Inbox>,
     inbox_changed: Notify,
@@ -109,12 +112,12 @@ struct Tunnel {
 /// The received data that the local connection has not accepted yet.
 struct Inbox {
     data: VecDeque<u8>,
-    end: Option<End>,
+    end: Option<InboxEndReason>,
     window: Window,
 }
 
 #[derive(Clone, Copy)]
-enum End {
+enum InboxEndReason {
     Complete,
     Aborted,
 }
@@ -142,8 +145,8 @@ impl Tunnel {
     async fn receive(&self, mut from_remote: impl AsyncRead + Unpin) -> io::Result<()> {
         loop {
             match from_remote.read_u16().await {
-                Ok(END) => self.end_inbox(End::Complete),
-                Ok(header @ CREDIT..) => self.add_credit(usize::from(header - CREDIT) << 10)?,
+                Ok(END_FRAME_HEADER) => self.end_inbox(InboxEndReason::Complete),
+                Ok(header @ CREDIT_FRAME_FLAG..) => self.add_credit(usize::from(header - CREDIT_FRAME_FLAG) << 10)?,
                 Ok(length) => {
                     let mut data = vec![0; length.into()];
                     from_remote.read_exact(&mut data).await?;
@@ -153,7 +156,7 @@ impl Tunnel {
                 Err(error) => return Err(error),
             }
         }
-        self.end_inbox(End::Aborted);
+        self.end_inbox(InboxEndReason::Aborted);
         self.credit.close();
         Ok(())
     }
@@ -176,7 +179,7 @@ impl Tunnel {
         Ok(())
     }
 
-    fn end_inbox(&self, end: End) {
+    fn end_inbox(&self, end: InboxEndReason) {
         self.inbox.lock().end.get_or_insert(end);
         self.inbox_changed.notify_one();
     }
@@ -189,7 +192,7 @@ impl Tunnel {
             let credit_kib = self.inbox.lock().window.consume(chunk.len() as u32, Instant::now());
             if let Some(kib) = credit_kib {
                 // Ignore the error: the data that has arrived is delivered even if the other side is gone.
-                let _ = self.to_remote.lock().await.write_u16(CREDIT + kib).await;
+                let _ = self.to_remote.lock().await.write_u16(CREDIT_FRAME_FLAG + kib).await;
             }
         }
         to_local.shutdown().await
@@ -208,8 +211,8 @@ impl Tunnel {
                 // An idle tunnel keeps no buffer.
                 inbox.data = VecDeque::new();
                 match inbox.end {
-                    Some(End::Complete) => return Ok(None),
-                    Some(End::Aborted) => return Err(io::ErrorKind::ConnectionReset.into()),
+                    Some(InboxEndReason::Complete) => return Ok(None),
+                    Some(InboxEndReason::Aborted) => return Err(io::ErrorKind::ConnectionReset.into()),
                     None => {}
                 }
             }
@@ -227,7 +230,9 @@ mod tests {
     use tokio::time::timeout;
 
     use super::super::tunnel_quota::TunnelQuota;
-    use super::{AsyncReadExt, AsyncWriteExt, CHUNK_BYTES, CREDIT, FlowControl, Framing, Stream, TUNNEL_WINDOW_MIN};
+    use super::{
+        AsyncReadExt, AsyncWriteExt, CHUNK_BYTES, CREDIT_FRAME_FLAG, Framing, FramingTrailer, Stream, TUNNEL_WINDOW_MIN,
+    };
     use super::{Window, copy, io, open};
 
     const LONG_WAIT: Duration = Duration::from_secs(60);
@@ -242,7 +247,7 @@ mod tests {
         (open(Box::new(first), Framing::Frames, window()), open(Box::new(second), Framing::Frames, window()))
     }
 
-    async fn exchange(end: Box<dyn Stream>, data: &[u8]) -> Vec<u8> {
+    async fn send_and_read_to_end(end: Box<dyn Stream>, data: &[u8]) -> Vec<u8> {
         let ((mut reader, mut writer), mut received) = (tokio::io::split(end), Vec::new());
         let send = async {
             writer.write_all(data).await?;
@@ -253,14 +258,15 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn each_direction_delivers_all_its_data_and_ends_on_its_own() {
+    async fn each_direction_delivers_all_data_and_closes_independently() {
         let ((first, second), data) = (tunnel(), (0..1_000_003).map(|n| (n % 251) as u8).collect::<Vec<_>>());
-        let (at_first, at_second) = tokio::join!(exchange(first, &data), exchange(second, &data[..70_001]));
+        let (at_first, at_second) =
+            tokio::join!(send_and_read_to_end(first, &data), send_and_read_to_end(second, &data[..70_001]));
         assert!(at_first == data[..70_001] && at_second == data);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_stalled_reader_stops_the_sender_but_not_the_other_direction() {
+    async fn a_stalled_reader_blocks_only_its_own_direction() {
         let ((mut sender, mut stalled), mut sent) = (tunnel(), 0);
         while let Ok(written) = timeout(LONG_WAIT, sender.write(&[0; 1_000])).await {
             sent += written.unwrap();
@@ -272,7 +278,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_sender_fails_when_its_stalled_reader_leaves() {
+    async fn a_blocked_sender_fails_when_the_reader_disconnects() {
         let ((mut sender, stalled), data) = (tunnel(), vec![0; 1 << 20]);
         assert!(timeout(LONG_WAIT, sender.write_all(&data)).await.is_err());
         drop(stalled);
@@ -280,9 +286,9 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn data_or_credit_beyond_the_window_ends_the_tunnel() {
+    async fn a_tunnel_fails_if_the_peer_sends_more_data_or_credit_than_the_window_allows() {
         let full_frame = [&0x7fff_u16.to_be_bytes()[..], &[0; 0x7fff]].concat();
-        for frames in [full_frame.repeat(3), (CREDIT + 1_000).to_be_bytes().to_vec()] {
+        for frames in [full_frame.repeat(3), (CREDIT_FRAME_FLAG + 1_000).to_be_bytes().to_vec()] {
             let ((remote, mut other_side), (local, _stalled)) = (duplex(1 << 20), duplex(1));
             other_side.write_all(&frames).await.unwrap();
             let copied = copy(Box::new(remote), Box::new(local), Framing::Frames, window()).await;
@@ -291,9 +297,9 @@ mod tests {
     }
 
     #[test]
-    fn frames_are_used_only_with_the_datacenter_that_they_were_offered_to() {
-        let offer = FlowControl::encode("hub");
-        assert_eq!(FlowControl::decode(&offer, "hub"), Framing::Frames);
-        assert_eq!([FlowControl::decode(&offer, "shop"), FlowControl::decode(&[], "hub")], [Framing::Plain; 2]);
+    fn a_flow_control_offer_applies_only_to_the_named_datacenter() {
+        let offer = FramingTrailer::encode("hub");
+        assert_eq!(FramingTrailer::decode(&offer, "hub"), Framing::Frames);
+        assert_eq!([FramingTrailer::decode(&offer, "shop"), FramingTrailer::decode(&[], "hub")], [Framing::Plain; 2]);
     }
 }

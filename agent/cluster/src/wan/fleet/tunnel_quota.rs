@@ -1,7 +1,8 @@
-//! Limits the number of mesh tunnels on a site connection, and the memory for their windows.
+//! Limits the number of mesh tunnels on a site connection, and the memory for their receive windows.
 //!
-//! Each tunnel has a small window that no other tunnel can take. The window of a fast tunnel grows from a budget. A
-//! window that was granted cannot be taken back, so the larger steps stop while much of the budget is left.
+//! Each tunnel has a small guaranteed window. The window of a fast tunnel grows in steps, which are taken from a shared
+//! budget. Granted window space cannot be taken back, so a large step is allowed only if the remaining budget is many
+//! times larger than the step.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -19,15 +20,16 @@ pub(super) const TUNNELS_FROM_HUB_MAX: u32 = 4_096;
 /// The largest window of a tunnel, in bytes.
 pub(super) const WINDOW_MAX: u32 = 256 << 10;
 
-/// The bytes by which the windows of one [`TunnelQuota`] can grow, and those of all quotas of a server.
+/// The maximum total growth of the windows of one [`TunnelQuota`], in bytes. `GROWTH_PER_SERVER_MAX` is the limit for
+/// all quotas of a server combined.
 const GROWTH_PER_QUOTA_MAX: u32 = 8 << 20;
 const GROWTH_PER_SERVER_MAX: u32 = 256 << 20;
 
-/// A window grows only if the budget has room for this many steps of the same size.
+/// A window grows by a step only if the remaining budget could cover this many steps of that size.
 const GROWTH_STEPS_IN_RESERVE: u32 = 32;
 
 /// A window doubles if the reader consumes all of it within this time.
-const FAST_READER_TIME: Duration = Duration::from_secs(2);
+const WINDOW_DOUBLING_READ_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// The bytes by which tunnel windows have grown.
 #[derive(Default)]
@@ -57,7 +59,8 @@ pub(super) struct TunnelQuota {
 }
 
 impl TunnelQuota {
-    /// Admits a tunnel, which counts until its window is dropped. `server` is shared by all quotas of this server.
+    /// Admits a tunnel, which counts against the limit until its window is dropped. `server` tracks the window growth
+    /// of all quotas on this server.
     pub fn admit(self: &Arc<Self>, tunnels_max: u32, server: &Arc<WindowGrowth>) -> Result<Window, TooManyTunnels> {
         let add = |open| (open < tunnels_max).then_some(open + 1);
         self.open.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).map_err(|_| TooManyTunnels(tunnels_max))?;
@@ -77,9 +80,9 @@ pub(super) struct Window {
     quota: Arc<TunnelQuota>,
     server: Arc<WindowGrowth>,
     size: u32,
-    /// The bytes that the sender may send again, but has not been told about.
+    /// The credit that the sender has not been granted yet, in bytes.
     uncredited: u32,
-    /// The bytes consumed since `round_start`. A round ends when they reach the window's size.
+    /// The number of bytes consumed since `round_start`. A round ends when this number reaches the window's size.
     round_bytes: u32,
     round_start: Instant,
 }
@@ -89,13 +92,14 @@ impl Window {
         self.size as usize
     }
 
-    /// Records that the reader has consumed `bytes`. Returns the credit in KiB, once it is worth a message.
+    /// Records that the reader has consumed `bytes`. Returns the credit to send, in KiB, once at least 25% of the
+    /// window is uncredited.
     pub fn consume(&mut self, bytes: u32, now: Instant) -> Option<u16> {
         self.uncredited += bytes;
         self.round_bytes += bytes;
         if self.round_bytes >= self.size {
             self.round_bytes = 0;
-            if now - std::mem::replace(&mut self.round_start, now) <= FAST_READER_TIME {
+            if now - std::mem::replace(&mut self.round_start, now) <= WINDOW_DOUBLING_READ_TIME_MAX {
                 self.grow();
             }
         }
@@ -129,8 +133,12 @@ impl Drop for Window {
 mod tests {
     use super::*;
 
-    /// Opens a tunnel whose reader consumes 1 MiB, and needs `interval` for each 8 KiB.
-    fn read_tunnel(quota: &Arc<TunnelQuota>, server: &Arc<WindowGrowth>, interval: Duration) -> Window {
+    /// Opens a tunnel and simulates a reader that consumes 1 MiB, at a rate of 8 KiB per `interval`.
+    fn window_after_simulated_reads(
+        quota: &Arc<TunnelQuota>,
+        server: &Arc<WindowGrowth>,
+        interval: Duration,
+    ) -> Window {
         let (mut window, start) = (quota.admit(TUNNELS_FROM_HUB_MAX, server).unwrap(), Instant::now());
         for step in 1..=128 {
             window.consume(8 << 10, start + interval * step);
@@ -143,30 +151,31 @@ mod tests {
     }
 
     #[test]
-    fn only_the_window_of_a_fast_reader_grows() {
-        let size = |interval| read_tunnel(&Arc::default(), &Arc::default(), interval).size;
+    fn a_tunnel_window_grows_only_if_the_reader_is_fast() {
+        let size = |interval| window_after_simulated_reads(&Arc::default(), &Arc::default(), interval).size;
         assert_eq!([size(Duration::ZERO), size(Duration::from_secs(1))], [WINDOW_MAX, TUNNEL_WINDOW_MIN]);
     }
 
     #[test]
-    fn the_windows_of_one_connection_share_a_budget_that_closed_tunnels_refill() {
+    fn tunnels_on_one_connection_share_a_window_budget_and_release_it_on_close() {
         let (quota, server) = (Arc::default(), Arc::default());
-        let windows: Vec<_> = (0..200).map(|_| read_tunnel(&quota, &server, Duration::ZERO)).collect();
+        let windows: Vec<_> = (0..200).map(|_| window_after_simulated_reads(&quota, &server, Duration::ZERO)).collect();
         assert!(total_growth(&windows) <= GROWTH_PER_QUOTA_MAX);
         assert_eq!([windows[15].size, windows[199].size], [WINDOW_MAX, TUNNEL_WINDOW_MIN]);
         drop(windows);
-        assert_eq!(read_tunnel(&quota, &server, Duration::ZERO).size, WINDOW_MAX);
+        assert_eq!(window_after_simulated_reads(&quota, &server, Duration::ZERO).size, WINDOW_MAX);
     }
 
     #[test]
-    fn the_windows_of_thousands_of_sites_share_the_budget_of_their_server() {
+    fn a_server_limits_the_total_growth_of_tunnel_windows_across_all_sites() {
         let server = Arc::default();
-        let windows: Vec<_> = (0..5_000).map(|_| read_tunnel(&Arc::default(), &server, Duration::ZERO)).collect();
+        let windows: Vec<_> =
+            (0..5_000).map(|_| window_after_simulated_reads(&Arc::default(), &server, Duration::ZERO)).collect();
         assert!((GROWTH_PER_SERVER_MAX / 2..=GROWTH_PER_SERVER_MAX).contains(&total_growth(&windows)));
     }
 
     #[test]
-    fn a_tunnel_beyond_the_limit_is_rejected_until_another_closes() {
+    fn a_new_tunnel_is_rejected_while_the_tunnel_quota_is_used_up() {
         let (quota, server) = (Arc::<TunnelQuota>::default(), Arc::default());
         let first = quota.admit(1, &server).unwrap();
         assert!(quota.admit(1, &server).is_err());

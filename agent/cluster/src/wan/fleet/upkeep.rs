@@ -1,4 +1,4 @@
-//! The hub's periodic work: stores which sites are offline, and disconnects sites from an isolated server.
+//! The hub's periodic tasks. They record which sites are offline, and disconnect sites from an isolated server.
 
 use std::time::Duration;
 
@@ -45,8 +45,8 @@ impl Fleet {
         );
     }
 
-    /// Whether this server has lost contact with the leader for so long that it serves no sites. A server that has had
-    /// no contact since it started does not count, because its hub may be about to elect a leader.
+    /// Whether this server has been out of contact with the leader for so long that it serves no sites. Returns false
+    /// if the server has had no contact since it started, because the hub may be about to elect a leader.
     pub(super) fn is_isolated(&self) -> bool {
         self.deps.consensus.time_without_contact().is_some_and(|silence| silence >= LEADER_CONTACT_TIMEOUT)
     }

@@ -21,11 +21,12 @@ use super::Fleet;
 
 const MINUTE_MS: u64 = 60_000;
 
-/// How long after each full minute the windows are compared, so that evaluations from the previous minute have ended.
-const COMPARISON_DELAY_MS: u64 = 1000;
+/// The delay between each full minute and the check for windows that have opened or closed. The delay lets evaluations
+/// from the previous minute finish.
+const TRANSITION_CHECK_DELAY_MS: u64 = 1000;
 
 #[derive(Default)]
-pub(super) struct Windows {
+pub(super) struct MaintenanceWindows {
     /// The calendar, with the index of the document that it was parsed from.
     calendar: Mutex<(Index, Arc<Calendar>)>,
     /// The rules for restarts, with the index of the targets that they were loaded for.
@@ -67,7 +68,7 @@ impl Fleet {
     }
 
     /// Returns the closed window that delays a site's change from the revision `running` to the revision `next`.
-    pub(super) fn delaying_window(
+    pub(super) fn window_delaying_revision_change(
         &self,
         (name, site): (&str, &Site),
         rollout: &Rollout,
@@ -85,9 +86,9 @@ impl Fleet {
         self.restart_rules().permission(name, &site, revision, self.env.clock.wall_ms())
     }
 
-    /// Returns the closed window that keeps the active rollout's revision from a site, or that would keep the site's
-    /// remaining nodes from restarting for it.
-    pub(super) fn rollout_window(&self, name: &str, site: &Site) -> Option<WindowStatus> {
+    /// Returns a site's closed window if that window holds up the active rollout. The window may delay either the
+    /// delivery of the rollout's revision, or the restarts of the site's remaining nodes.
+    pub(super) fn window_delaying_rollout(&self, name: &str, site: &Site) -> Option<WindowStatus> {
         let closed = self.window_status(name, site).filter(WindowStatus::is_closed)?;
         let targets = self.current_targets(&self.deps.store.snapshot())?;
         let (rollout, now_ms) = (targets.rollout(), self.env.clock.wall_ms());
@@ -100,24 +101,26 @@ impl Fleet {
         (waits && rollout.phase.is_active()).then_some(closed)
     }
 
-    /// Returns the closed window that keeps a site behind its desired revision.
-    fn window_of_site_behind(&self, site: &SiteState) -> Option<WindowStatus> {
+    /// Returns the closed window that prevents a site from receiving its desired revision.
+    fn window_delaying_delivery(&self, site: &SiteState) -> Option<WindowStatus> {
         let desired = site.desired.filter(|_| site.is_behind_desired_revision())?;
         let targets = self.current_targets(&self.deps.store.snapshot())?;
         let running = site.last_report().map_or(0, |report| report.applied);
-        self.delaying_window((&site.name, &site.record), targets.rollout(), running, desired)
+        self.window_delaying_revision_change((&site.name, &site.record), targets.rollout(), running, desired)
     }
 
-    /// Returns the closed window that keeps a site's nodes from restarting for the releases of its applied revision.
-    fn window_of_site_before_restart(&self, site: &SiteState) -> Option<WindowStatus> {
+    /// Returns the closed window that prevents a site's nodes from restarting into the releases of the applied
+    /// revision.
+    fn window_delaying_restart(&self, site: &SiteState) -> Option<WindowStatus> {
         let (report, now_ms) = (site.last_report()?, self.env.clock.wall_ms());
         let closed = self.window_status(&site.name, &site.record).filter(WindowStatus::is_closed);
         closed.filter(|_| self.restart_rules().waits_to_restart(&site.name, &site.record, report, now_ms))
     }
 
-    /// Returns the closed window that a site waits for, to get its revision or to restart for a release.
+    /// Returns the closed window that a site is waiting for, either to receive its revision or to restart into a
+    /// release.
     fn awaited_window(&self, site: &SiteState) -> Option<WindowStatus> {
-        self.window_of_site_behind(site).or_else(|| self.window_of_site_before_restart(site))
+        self.window_delaying_delivery(site).or_else(|| self.window_delaying_restart(site))
     }
 
     /// Describes the window of an admitted site.
@@ -131,8 +134,9 @@ impl Fleet {
         })
     }
 
-    /// Summarizes the sites that wait for their windows: those that a running rollout needs, or else those that are
-    /// behind their desired revision or have yet to restart for it.
+    /// Summarizes the sites that are waiting for their windows. During a running rollout, these are the sites that the
+    /// rollout needs. Otherwise they are the sites that have yet to receive their desired revision or to restart for
+    /// it.
     pub fn window_wait(&self, rollout: &Rollout) -> Option<WindowWaitView> {
         let wait = match rollout.phase {
             _ if !self.has_windows() => None,
@@ -162,13 +166,13 @@ impl Fleet {
         self.all_records().into_iter().filter(is_counted).count()
     }
 
-    /// Wakes the deliveries and the rollout controller when a window opens or closes. One timer
-    /// serves all sites. It fires each minute while windows exist, so it also follows a step of the system clock.
+    /// Wakes the deliveries and the rollout controller when a window opens or closes. One timer serves all sites. The
+    /// timer fires each minute while windows exist, so a jump of the system clock is noticed too.
     pub(super) async fn signal_window_transitions(&self) {
         let mut edited = self.deps.store.watch(&[window::topic()]);
         let mut before_ms = self.env.clock.wall_ms();
         loop {
-            let delay = Duration::from_millis(MINUTE_MS - before_ms % MINUTE_MS + COMPARISON_DELAY_MS);
+            let delay = Duration::from_millis(MINUTE_MS - before_ms % MINUTE_MS + TRANSITION_CHECK_DELAY_MS);
             tokio::select! {
                 biased;
                 () = &mut edited => {}

@@ -29,7 +29,7 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often a neighbor that runs version 0.6 is polled. This equals the probe interval of that version.
 const LEGACY_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Another server's view of the pool cannot be decoded.
+/// The error returned when another server's view of the pool cannot be decoded.
 #[derive(Debug, thiserror::Error)]
 #[error("invalid WAN pool state: {0}")]
 pub(in crate::wan) struct InvalidPoolState(postcard::Error);
@@ -56,10 +56,10 @@ enum SyncError {
 impl Links {
     /// Passes an input to the pool and carries out its actions.
     pub fn step(self: &Arc<Self>, input: Input) {
-        self.step_with(|| input);
+        self.step_pool_with_lazy_input(|| input);
     }
 
-    pub(super) fn step_with(self: &Arc<Self>, input: impl FnOnce() -> Input) {
+    pub(super) fn step_pool_with_lazy_input(self: &Arc<Self>, input: impl FnOnce() -> Input) {
         let mut pool = self.pool();
         let (outputs, result) = pool.step(self.env.now(), input(), &|datacenter| self.exclusion(datacenter).is_some());
         self.deadline.send_replace(pool.deadline());

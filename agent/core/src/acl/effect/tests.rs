@@ -1,7 +1,7 @@
-//! The permissions that each write requires, as the "Writes" section of `docs/access.md` states them.
+//! Tests that each write requires the permissions that are listed in the "Writes" section of `docs/access.md`.
 //!
-//! The tables list the permissions that a write requires, and [`assert_requires`] shows that the permissions are
-//! sufficient and that each is necessary. The HTTP endpoints are tested against a running agent in
+//! Most tests have a table of writes and their required permissions. [`assert_requires`] checks that the permissions
+//! are sufficient, and that each of them is necessary. The HTTP endpoints are tested against a running agent in
 //! `tests/real/tests/authorization`.
 
 use std::fmt::Debug;
@@ -57,7 +57,7 @@ fn a_catalog_registration_requires_write_access_to_the_old_and_new_owner() {
 }
 
 #[test]
-fn a_command_requires_write_access_to_the_owner_of_the_record_it_changes() {
+fn a_command_requires_write_access_to_the_owner_of_the_changed_record() {
     let deregister = |service_id: Option<&str>, check_id: Option<&str>| Command::Deregister {
         node: "n1".into(),
         service_id: service_id.map(String::from),
@@ -93,7 +93,7 @@ fn deleting_a_kv_tree_requires_write_access_to_every_key_in_it() {
 }
 
 #[test]
-fn a_transaction_operation_is_authorized_against_the_state_after_earlier_operations() {
+fn each_operation_in_a_transaction_is_authorized_as_if_earlier_ones_were_applied() {
     use CatalogVerb::{Cas, Delete, DeleteCas, Get, Set};
     let of_service = |verb, id, name| TxnOp::Service { verb, service: test_service(id, name) };
     let of_check = |verb, id, service_id| TxnOp::Check { verb, check: test_check(id, service_id) };
@@ -239,8 +239,8 @@ fn sample_catalog() -> State {
     state
 }
 
-/// Returns an agent's view with the services and checks of `n1`, plus a sidecar for `web-1` and the instance `cache-1`.
-/// The sidecar of `cache-1` has another service as its destination.
+/// Returns an agent's view with the services and checks of `n1`. The view also contains a sidecar for `web-1`, and the
+/// instance `cache-1`. The sidecar of `cache-1` has a different service, `db`, as its destination.
 fn local_view() -> LocalView {
     let mut view = LocalView::default();
     let services = [test_service("web-1", "web"), test_service("db-1", "db"), test_service("cache-1", "cache")];

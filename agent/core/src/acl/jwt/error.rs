@@ -10,13 +10,13 @@ pub enum SettingsError {
     /// A setting has the wrong type.
     #[error("error decoding config: {name} must be {expected}")]
     WrongType { name: String, expected: &'static str },
-    /// The settings name no source of keys, or more than one.
+    /// The settings specify either no source of keys or more than one source.
     #[error("exactly one of 'JWTValidationPubKeys', 'JWKSURL', or 'OIDCDiscoveryURL' must be set for type \"jwt\"")]
     KeySourceCount,
     /// A CA setting is present, but the corresponding URL setting is missing.
     #[error("'{unused_ca}' should not be set unless '{unset_url}' is set: use '{ca}'")]
     MisplacedCa { unused_ca: &'static str, unset_url: &'static str, ca: &'static str },
-    /// The public key at this position is malformed or unsupported.
+    /// The public key at this index of `JWTValidationPubKeys` is malformed or unsupported.
     #[error(
         "error parsing public key JWTValidationPubKeys[{0}]: data does not contain any valid RSA, ECDSA, or ED25519 \
          public keys"
@@ -31,16 +31,16 @@ pub enum JwtError {
     /// The token is empty.
     #[error("missing jwt")]
     Missing,
-    /// The token is longer than this many bytes.
+    /// The token exceeds the size limit. Holds the limit in bytes.
     #[error("error parsing token: the token is longer than {0} bytes")]
     TooLong(usize),
-    /// The token cannot be decoded, for this reason.
+    /// The token cannot be decoded. Holds the reason.
     #[error("error parsing token: {0}")]
     Malformed(&'static str),
     /// The auth method does not allow this signing algorithm.
     #[error("the token's signing algorithm {0:?} is not listed in JWTSupportedAlgs")]
     UnlistedAlgorithm(String),
-    /// No key of the auth method signed the token.
+    /// The token was not signed by any of the auth method's keys.
     #[error("no known key successfully validated the token signature")]
     BadSignature,
     /// The claims do not satisfy the auth method.

@@ -1,9 +1,9 @@
-//! Node tokens: the tokens that the servers issue to a node, which needs only its certificate to get them.
+//! Node tokens: the ACL tokens that the servers issue to a node. The node needs only its certificate to get them.
 //!
-//! A node token is a local ACL token, so caches, forwarding and the audit log treat it like any other. Its accessor ID
-//! follows from the node and the [`Purpose`], which bounds the number of tokens per node. Its secret is random, so
-//! deleting the token withdraws that secret for good. [`HubGrants`] decides which tokens a node may have, and [`Planner`]
-//! makes the stored tokens match.
+//! A node token is a local ACL token, so caches, forwarding and the audit log treat it like any other token. Its
+//! accessor ID is derived from the node name and the [`Purpose`], so a node can have only a limited number of tokens.
+//! Its secret is random, so deleting the token invalidates that secret permanently. [`HubGrants`] decides which tokens
+//! a node may have, and [`Planner`] updates the stored tokens to match.
 
 mod grants;
 mod plan;
@@ -15,7 +15,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-pub use grants::{DefinitionUse, HubGrants, POLICY_TOKENS_MAX};
+pub use grants::{DefinitionRequirements, HubGrants, POLICY_TOKENS_MAX};
 pub use plan::{Planner, change_topics, upkeep_topics};
 
 use super::record::Record;
@@ -27,14 +27,14 @@ use crate::fleet::Labels;
 use crate::state::State;
 use crate::state::tables::{Collection, Document, DocumentOp};
 
-/// The template function that renders a token with one of the hub's policies.
+/// The name of the template function that renders a token for one of the hub's policies.
 pub const POLICY_TOKEN_FUNCTION: &str = "policyToken";
 
-/// The start of each node token's accessor ID: `node` in hexadecimal.
+/// The prefix of every node token's accessor ID: the word `node` in hexadecimal.
 const ID_PREFIX: &str = "6e6f6465-";
 
-/// The token field that holds the [`Marker`].
-const MARKER_FIELD: &str = "NodeToken";
+/// The token field that holds the [`NodeTokenMetadata`].
+const METADATA_FIELD: &str = "NodeToken";
 
 /// What a node token is used for.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -45,12 +45,12 @@ pub enum Purpose {
     Hub,
     /// DNS queries, with the policy that `fleet.dns_policy` names.
     Dns,
-    /// An application, with this policy of the hub.
+    /// An application on the node. Holds the name of the hub's policy that is linked to the token.
     Policy(String),
 }
 
 impl Purpose {
-    /// The name that is stored and sent.
+    /// Returns the name of this purpose, as it is stored and sent to the node.
     fn name(&self) -> String {
         match self {
             Purpose::Agent => "agent".to_owned(),
@@ -69,7 +69,7 @@ pub struct Needs {
     pub node: String,
     /// The node's metadata, which the `nodes` selectors of the hub's definitions match.
     pub labels: Labels,
-    /// The hub's policy with which the node answers DNS queries; empty for none.
+    /// The name of the hub's policy that the node uses to answer DNS queries, or empty if there is none.
     pub dns_policy: String,
     /// Whether the node needs a token for [`Purpose::Agent`].
     pub agent_token: bool,
@@ -82,7 +82,7 @@ pub struct Needs {
 #[serde(rename_all = "PascalCase", default)]
 pub struct NodeTokens {
     secrets: BTreeMap<String, String>,
-    /// Changes whenever a secret or the rules of a token change. Empty if there is no token.
+    /// A digest that changes whenever a token's secret or rules change. Empty if the node has no tokens.
     pub fingerprint: String,
 }
 
@@ -117,32 +117,33 @@ impl NodeTokens {
 /// The data that a node token has in addition to the fields of other tokens.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Marker {
+struct NodeTokenMetadata {
     node: String,
     purpose: String,
     /// The permissions that the token has in addition to those of its policies.
     rules: Vec<Rule>,
-    /// The node's last request, which only its agent token stores. The leader needs it while the node is absent.
+    /// The node's last request for tokens, which is stored only in the agent token. The leader needs the request to
+    /// update the tokens while the node is absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     needs: Option<Needs>,
 }
 
-impl Marker {
-    fn of(token: &Record) -> Option<Marker> {
-        Marker::deserialize(token.members.get(MARKER_FIELD)?).ok()
+impl NodeTokenMetadata {
+    fn of(token: &Record) -> Option<NodeTokenMetadata> {
+        NodeTokenMetadata::deserialize(token.members.get(METADATA_FIELD)?).ok()
     }
 }
 
-/// Returns the node whose tokens the holder of a verified certificate may have.
+/// Returns the node name from a verified certificate. The certificate's holder may obtain that node's tokens.
 ///
-/// A certificate from `auto_encrypt` yields none: it was issued for an ACL token, and must neither outlive that token nor
-/// have more permissions.
+/// Returns `None` for a certificate from `auto_encrypt`. Such a certificate was issued in exchange for an ACL token, so
+/// it must not outlive that token or grant more permissions than that token.
 pub fn certified_node<'a>(who: &'a Principal, certificate_names: &[String]) -> Option<&'a str> {
     let (Principal::Client { node, .. } | Principal::Server { node, .. }) = who else { return None };
     node.as_deref().filter(|_| !certificate_names.iter().any(|name| name == AUTO_ENCRYPT_URI))
 }
 
-/// The start of the accessor IDs of one node's tokens.
+/// Returns the prefix that is shared by the accessor IDs of one node's tokens.
 fn node_id_prefix(node: &str) -> String {
     let hex = Digest::of(node.to_lowercase().as_bytes()).hex();
     format!("{ID_PREFIX}{}-{}-{}-", &hex[..4], &hex[4..8], &hex[8..12])
@@ -152,37 +153,42 @@ fn accessor_id(node: &str, purpose: &Purpose) -> String {
     format!("{}{}", node_id_prefix(node), &Digest::of(purpose.name().as_bytes()).hex()[..12])
 }
 
-fn tokens_with_id_prefix(state: &State, prefix: String) -> impl Iterator<Item = (Record, Marker)> {
+fn tokens_with_id_prefix(state: &State, prefix: String) -> impl Iterator<Item = (Record, NodeTokenMetadata)> {
     state.documents_with_id_prefix(Collection::AclToken, prefix).filter_map(|(_, document)| {
         let token = Record::from_document(document);
-        Marker::of(&token).map(|marker| (token, marker))
+        NodeTokenMetadata::of(&token).map(|marker| (token, marker))
     })
 }
 
-/// The tokens of one node. The name is compared, because two names can have the same ID prefix.
-fn stored_tokens(state: &State, node: &str) -> Vec<(Record, Marker)> {
+/// Returns the tokens of one node. Also compares the node name, because two nodes can have the same accessor ID prefix.
+fn stored_tokens(state: &State, node: &str) -> Vec<(Record, NodeTokenMetadata)> {
     let tokens = tokens_with_id_prefix(state, node_id_prefix(node));
     tokens.filter(|(_, marker)| marker.node.eq_ignore_ascii_case(node)).collect()
 }
 
 /// Whether a stored token is a node token.
 pub fn is_node_token(document: &Document) -> bool {
-    document.id.starts_with(ID_PREFIX) && is_marked(&Record::from_document(document))
+    document.id.starts_with(ID_PREFIX) && has_node_token_metadata(&Record::from_document(document))
 }
 
-pub(super) fn is_marked(token: &Record) -> bool {
-    token.members.contains_key(MARKER_FIELD)
+pub(super) fn has_node_token_metadata(token: &Record) -> bool {
+    token.members.contains_key(METADATA_FIELD)
 }
 
-/// Whether a token is a node token whose permissions come from a hub's revision. Although it is local, such a token
-/// counts in requests to the hub, as far as the hub's policy for the site allows.
+/// Whether a token is a node token whose permissions come from a hub's revision. Although such a token is local, it is
+/// also valid in requests to the hub, within the limits of the hub's policy for the site.
 pub fn is_granted_by_hub(token: &Record) -> bool {
-    Marker::of(token).is_some_and(|marker| marker.purpose != Purpose::Agent.name())
+    NodeTokenMetadata::of(token).is_some_and(|marker| marker.purpose != Purpose::Agent.name())
 }
 
-/// The rules that a token has as a node token, or `None` if they cannot be decoded.
+/// Returns the rules that are stored in a node token itself, or `None` if they cannot be decoded. For any other token,
+/// returns an empty list.
 pub(super) fn own_rules(token: &Record) -> Option<Vec<Rule>> {
-    if is_marked(token) { Marker::of(token).map(|marker| marker.rules) } else { Some(Vec::new()) }
+    if has_node_token_metadata(token) {
+        NodeTokenMetadata::of(token).map(|marker| marker.rules)
+    } else {
+        Some(Vec::new())
+    }
 }
 
 /// The names of the nodes that have tokens, in lowercase.
@@ -199,8 +205,8 @@ pub fn delete_ops(state: &State, node: &str) -> Vec<DocumentOp> {
     stored_tokens(state, node).into_iter().map(|(token, _)| delete_op(token)).collect()
 }
 
-/// Deletes the tokens of all nodes, which then get new ones. The result can exceed
-/// [`OPS_MAX`](crate::state::document::OPS_MAX), so write it in chunks.
+/// Deletes the tokens of all nodes. The nodes then get new tokens. The number of operations can exceed
+/// [`OPS_MAX`](crate::state::document::OPS_MAX), so write them in chunks.
 pub fn delete_all_ops(state: &State) -> Vec<DocumentOp> {
     tokens_with_id_prefix(state, ID_PREFIX.to_owned()).map(|(token, _)| delete_op(token)).collect()
 }

@@ -5,7 +5,7 @@ use serde_json::json;
 use super::*;
 use crate::acl::enforcement::index_when_bootstrap_was_disabled;
 use crate::acl::record::ANONYMOUS_ID;
-use crate::acl::resolve::{TokenScope, resolve};
+use crate::acl::resolve::{TokenResolutionContext, resolve};
 use crate::acl::token::{self, TokenError, TokenRequest};
 use crate::acl::{Access, Default as DefaultPolicy, Resource};
 use crate::ca::enrollment::revoke_node_op;
@@ -21,7 +21,7 @@ use Access::{Read, Write};
 
 type Item = (ItemKind, &'static str, &'static str);
 
-const KEYS: Item = (ItemKind::Prefix, "config/", "");
+const CONFIG_KEY_PREFIX: Item = (ItemKind::Prefix, "config/", "");
 const POS_POLICY: Item = (
     ItemKind::Policy,
     "pos",
@@ -31,13 +31,13 @@ const ADMIN_POLICY: Item = (ItemKind::Policy, "admin", r#"{"Rules": "acl = \"wri
 const TILL_SERVICE: Item = (ItemKind::Service, "till", r#"{"Nodes": {"role": "till"}, "Body": {}}"#);
 const OFFICE_SERVICE: Item = (ItemKind::Service, "office", r#"{"Nodes": {"name": "office"}, "Body": {}}"#);
 const POS_TEMPLATE: Item = (ItemKind::Template, "/pos", r#"{"Nodes": {"role": "till"}, "Body": ["pos", "absent"]}"#);
-const ALL_ITEMS: [Item; 6] = [KEYS, POS_POLICY, ADMIN_POLICY, TILL_SERVICE, OFFICE_SERVICE, POS_TEMPLATE];
+const ALL_ITEMS: [Item; 6] = [CONFIG_KEY_PREFIX, POS_POLICY, ADMIN_POLICY, TILL_SERVICE, OFFICE_SERVICE, POS_TEMPLATE];
 
 /// Decodes the simplified definitions of these tests.
-fn decode(named: &NamedDefinition) -> Option<DefinitionUse> {
+fn decode(named: &NamedDefinition) -> Option<DefinitionRequirements> {
     Some(match named.kind {
-        ItemKind::Service => DefinitionUse::Service { names: [named.name.clone()].into(), has_proxy: false },
-        _ => DefinitionUse::Template { policies: serde_json::from_value(named.definition.body.clone()).ok()? },
+        ItemKind::Service => DefinitionRequirements::Service { names: [named.name.clone()].into(), has_proxy: false },
+        _ => DefinitionRequirements::Template { policies: serde_json::from_value(named.definition.body.clone()).ok()? },
     })
 }
 
@@ -106,7 +106,7 @@ impl Site {
     }
 
     fn allows_at(&self, now_ms: u64, secret: Option<&str>, access: Access, resource: Resource<'_>) -> bool {
-        let scope = TokenScope { datacenter: "shop".to_owned(), default: DefaultPolicy::Deny };
+        let scope = TokenResolutionContext { datacenter: "shop".to_owned(), default: DefaultPolicy::Deny };
         let token = resolve(&self.0.state, secret.expect("the node has this token"), now_ms, &scope);
         token.is_some_and(|token| token.rights.allows(access, resource))
     }
@@ -117,7 +117,7 @@ impl Site {
 }
 
 #[test]
-fn each_token_permits_only_its_purpose() {
+fn each_token_grants_only_the_permissions_for_its_purpose() {
     let mut site = Site::new(&ALL_ITEMS);
     let tokens = site.issue(&Needs { dns_policy: "pos".to_owned(), ..till() });
     assert_eq!(tokens.secrets().count(), 4, "no token for a policy that no template names, or that is absent");
@@ -142,8 +142,8 @@ fn each_token_permits_only_its_purpose() {
 }
 
 #[test]
-fn a_node_gets_no_token_that_it_does_not_need() {
-    let mut site = Site::new(&[KEYS, TILL_SERVICE]);
+fn a_node_gets_only_the_tokens_that_it_needs() {
+    let mut site = Site::new(&[CONFIG_KEY_PREFIX, TILL_SERVICE]);
     let configured = Needs { agent_token: false, hub_token: false, dns_policy: "dns".to_owned(), ..till() };
     assert_eq!(site.issue(&configured), NodeTokens::default());
     let unselected = site.issue(&Needs { labels: Labels::new(), ..till() });
@@ -153,7 +153,7 @@ fn a_node_gets_no_token_that_it_does_not_need() {
 }
 
 #[test]
-fn the_leader_withdraws_the_tokens_of_an_absent_node_with_their_template_or_policy() {
+fn the_leader_deletes_the_token_of_an_absent_node_when_its_template_or_policy_is_removed() {
     let moved = (ItemKind::Template, "/pos", r#"{"Nodes": {"role": "office"}, "Body": ["pos"]}"#);
     for remaining in [&[POS_POLICY][..], &[POS_TEMPLATE], &[POS_POLICY, moved]] {
         let mut site = Site::new(&ALL_ITEMS);
@@ -170,7 +170,7 @@ fn the_leader_withdraws_the_tokens_of_an_absent_node_with_their_template_or_poli
 }
 
 #[test]
-fn tokens_survive_a_short_absence_from_the_catalog_and_expire_during_a_long_one() {
+fn tokens_expire_only_if_the_node_is_absent_from_the_catalog_for_several_days() {
     let mut site = Site::new(&ALL_ITEMS);
     let tokens = site.issue(&till());
     let works_after_days = |site: &Site, days: u64| {
@@ -200,7 +200,7 @@ fn a_revoked_node_loses_its_tokens_and_gets_no_new_ones() {
 }
 
 #[test]
-fn deleted_tokens_return_with_new_secrets() {
+fn deleted_tokens_are_reissued_with_new_secrets() {
     let mut site = Site::new(&ALL_ITEMS);
     site.issue(&Needs { node: "office".to_owned(), ..till() });
     let old = site.issue(&till());
@@ -212,7 +212,7 @@ fn deleted_tokens_return_with_new_secrets() {
 }
 
 #[test]
-fn the_definitions_of_a_hub_keep_the_permissions_of_the_anonymous_token() {
+fn the_token_for_hub_definitions_inherits_the_permissions_of_the_anonymous_token() {
     let mut site = Site::new(&ALL_ITEMS);
     let tokens = site.issue(&till());
     let mut anonymous = Record::by_id(&site.0.state, Collection::AclToken, ANONYMOUS_ID).unwrap();
@@ -225,7 +225,7 @@ fn the_definitions_of_a_hub_keep_the_permissions_of_the_anonymous_token() {
 }
 
 #[test]
-fn node_tokens_do_not_end_the_bootstrap_and_cannot_be_updated_or_cloned() {
+fn node_tokens_do_not_disable_acl_bootstrap_and_cannot_be_updated_or_cloned() {
     let mut site = Site::new(&[]);
     site.issue(&till());
     let (state, id) = (&site.0.state, accessor_id("till-1", &Purpose::Agent));
@@ -238,7 +238,7 @@ fn node_tokens_do_not_end_the_bootstrap_and_cannot_be_updated_or_cloned() {
 }
 
 #[test]
-fn only_a_certificate_for_one_node_that_is_not_from_auto_encrypt_yields_tokens() {
+fn a_certificate_yields_tokens_only_if_it_names_a_node_and_is_not_from_auto_encrypt() {
     let client =
         |node: Option<&str>| Principal::Client { datacenter: "shop".to_owned(), node: node.map(str::to_owned) };
     assert_eq!(certified_node(&client(Some("till")), &[]), Some("till"));

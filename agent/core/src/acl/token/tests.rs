@@ -74,7 +74,7 @@ fn a_token_lifetime_must_be_between_a_minute_and_a_day() {
 }
 
 #[test]
-fn an_update_can_repeat_immutable_fields_but_not_change_them() {
+fn an_update_may_include_immutable_fields_only_if_they_are_unchanged() {
     let state = state_with_token(&[]);
     let cases = [
         (token_request(|new| new.secret = uuid_from_letter('b')), None),

@@ -1,14 +1,14 @@
-//! One alert that stands for many sites, so that an outage cannot fill the queue.
+//! Group alerts: one alert covers many sites, so that an outage cannot fill the queue.
 //!
-//! A group has one subject for each order of magnitude. Another message therefore follows when the number of sites
-//! gains or loses a digit, such as from 99 to 100.
+//! A group uses a different alert subject for each order of magnitude of its size. Another message is therefore sent
+//! when the number of sites gains or loses a digit, such as from 99 to 100.
 
-use super::{Observation, Pass};
+use super::{Observation, SiteScan};
 
 /// The maximum number of sites that one message lists.
 pub(super) const SITES_LISTED_MAX: usize = 20;
 
-/// Lists the first `count_max` names, and counts the others.
+/// Lists the first `count_max` names, followed by the number of remaining names.
 pub(super) fn list_names(names: &[&str], count_max: usize) -> String {
     let listed = names[..names.len().min(count_max)].join(", ");
     if names.len() > count_max { format!("{listed} and {} more", names.len() - count_max) } else { listed }
@@ -19,8 +19,9 @@ pub(super) fn describe_sites(count: usize, condition: &str) -> String {
     if count == 1 { format!("1 site is {condition}") } else { format!("{count} sites are {condition}") }
 }
 
-impl Pass<'_> {
-    /// Reports the group `name`, which has `count` sites. The alerts from when it was smaller stay open.
+impl SiteScan<'_> {
+    /// Reports the group `name`, which has `count` sites. Any alerts that were opened while the group was smaller stay
+    /// open.
     pub(super) fn report_group(&mut self, name: &str, count: usize, mut failure: Observation) {
         let Some(exponent) = count.checked_ilog10() else { return };
         let smallest = 10_u64.pow(exponent);
@@ -29,10 +30,10 @@ impl Pass<'_> {
         self.found.insert(format!("{name}/{}", exponent + 1), failure);
     }
 
-    /// Ends the open alerts below `prefix` that [`Pass::report_group`] has not reported. `remark` applies to the groups
-    /// that have no sites left.
+    /// Ends each open alert whose key starts with `prefix`, unless [`SiteScan::report_group`] has reported that alert.
+    /// If the alert's group has no sites left, the alert ends with `remark`.
     pub(super) fn resolve_other_groups(&mut self, prefix: &'static str, remark: Option<&'static str>) {
-        let keys: Vec<&str> = self.open_keys(prefix).collect();
+        let keys: Vec<&str> = self.open_alert_keys(prefix).collect();
         let has_sites = |key: &str| {
             let name = key.rsplit_once('/').map_or(key, |(name, _)| name);
             self.found.contains_key(&format!("{name}/1"))

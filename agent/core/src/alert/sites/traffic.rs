@@ -2,37 +2,38 @@
 
 use std::time::Duration;
 
-use super::{INDIVIDUAL_ALERTS_MAX, Pass, UNMONITORED, critical_check};
+use super::{INDIVIDUAL_ALERTS_MAX, SiteScan, UNMONITORED_REMARK, critical_check};
 use crate::fleet::report::SiteState;
 use crate::fleet::traffic::format_megabytes;
 use crate::state::tables::UnixMs;
 
 const SOURCE: &str = "site-traffic";
 
-/// The prefix of this source's keys. The site's name follows, except in the key of the shared alert.
+/// The prefix of this source's alert keys. The key of a site's alert is the prefix plus the site name. The key of the
+/// alert that several sites share is the prefix without a name.
 const KEY_PREFIX: &str = "site-traffic/";
 
-/// How often to check whether a new month has begun while a site is over its budget.
+/// How often to check whether a new month has started. This check runs only while a site is over its budget.
 const NEW_MONTH_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// Reports the sites that have used more than `budget` bytes this month. The sites beyond [`INDIVIDUAL_ALERTS_MAX`]
-/// share one alert.
-pub(super) fn observe(pass: &mut Pass<'_>, sites: &[SiteState], budget: Option<u64>, wall_ms: UnixMs) {
-    let open: Vec<&str> = pass.open_keys(KEY_PREFIX).map(|key| &key[KEY_PREFIX.len()..]).collect();
+/// Reports the sites that have used more than `budget` bytes this month. The first [`INDIVIDUAL_ALERTS_MAX`] sites get
+/// individual alerts, and the remaining sites share one alert.
+pub(super) fn observe(pass: &mut SiteScan<'_>, sites: &[SiteState], budget: Option<u64>, wall_ms: UnixMs) {
+    let open: Vec<&str> = pass.open_alert_keys(KEY_PREFIX).map(|key| &key[KEY_PREFIX.len()..]).collect();
     if let Some(budget) = budget.filter(|_| pass.is_upgraded) {
         let used = sites.iter().filter_map(|site| Some((&*site.name, site.bytes_this_month(wall_ms)?)));
         let mut exceeding: Vec<(&str, u64)> = used.filter(|(_, bytes)| *bytes > budget).collect();
-        // A site with an open alert keeps that alert.
+        // Sort the sites with an open alert first, so that they keep their individual alerts.
         exceeding.sort_by_key(|(name, _)| !open.contains(name));
         report(pass, &exceeding, &format_megabytes(budget));
     }
     for name in open {
         let is_monitored = budget.is_some() && (name.is_empty() || sites.iter().any(|site| site.name == name));
-        pass.resolve(&format!("{KEY_PREFIX}{name}"), (!is_monitored).then_some(UNMONITORED));
+        pass.resolve(&format!("{KEY_PREFIX}{name}"), (!is_monitored).then_some(UNMONITORED_REMARK));
     }
 }
 
-fn report(pass: &mut Pass<'_>, exceeding: &[(&str, u64)], budget: &str) {
+fn report(pass: &mut SiteScan<'_>, exceeding: &[(&str, u64)], budget: &str) {
     let (individual, others) = exceeding.split_at(exceeding.len().min(INDIVIDUAL_ALERTS_MAX));
     for &(name, bytes) in individual {
         let subject = format!("site {name} is over its monthly traffic budget of {budget}");

@@ -7,15 +7,17 @@
 //! | One cause | `unhealthy-sites/CAUSE/DIGITS` | The sites that a widespread cause has hit together |
 //! | The fleet | `unhealthy-sites/DIGITS` | All other failures |
 //!
-//! Version 0.7 has only the second and the fourth kind. An open alert for a site keeps standing for the causes that the
-//! site had when the alert started, so an upgrade repeats no message about a site.
+//! Version 0.7 has only the "One site" and "The fleet" alerts. An open "One site" alert continues to cover the causes
+//! that the site had when the alert started. An upgrade therefore does not cause a second message about these causes.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::causes::{self, shared_cause};
+use super::causes::{self, grouping_cause};
 use super::group::{SITES_LISTED_MAX, describe_sites, list_names};
-use super::{GROUP_SPLIT_INTERVAL, INDIVIDUAL_ALERT_RATE, INDIVIDUAL_ALERTS_MAX, Pass, UNMONITORED, critical_check};
+use super::{
+    GROUP_SPLIT_INTERVAL, INDIVIDUAL_ALERT_RATE, INDIVIDUAL_ALERTS_MAX, SiteScan, UNMONITORED_REMARK, critical_check,
+};
 use crate::Instant;
 use crate::alert::queue::Queue;
 use crate::digest::Digest;
@@ -26,23 +28,23 @@ const SOURCE: &str = "unhealthy-sites";
 const SITE_PREFIX: &str = "unhealthy-site/";
 const GROUP_PREFIX: &str = "unhealthy-sites/";
 
-/// The rate limit on one site's new alerts for single causes.
+/// Limits how fast new single-cause alerts can open for each site.
 const SITE_CAUSE_RATE: Rate = Rate { per_second: 1.0 / 600.0, burst: 5.0 };
 
-/// The maximum number of one site's open alerts for single causes.
+/// The maximum number of open single-cause alerts per site.
 const SITE_CAUSES_MAX: usize = 10;
 
-/// The maximum number of causes that have a group of their own.
+/// The maximum number of causes that get their own group alert.
 const CAUSE_GROUPS_MAX: usize = 10;
 
-/// How much later than the start of an alert a cause may be dated, and still be its cause. Different servers record
-/// the two times.
+/// An alert covers a cause that began before the alert started, or up to this many milliseconds afterward. The
+/// tolerance is needed because the two start times are recorded by different servers.
 const CLOCK_TOLERANCE_MS: u64 = 1000;
 
 /// The remark for an alert that ends although sites are still unhealthy.
-const REPLACED: &str = "other alerts cover the remaining problems";
+const REPLACED_REMARK: &str = "other alerts cover the remaining problems";
 
-/// Identifies a cause in a key, whose length is limited.
+/// Returns a short digest of a cause for use in an alert key, because the length of a key is limited.
 fn cause_id(cause: &Cause) -> String {
     Digest::of(cause.to_string().as_bytes()).hex()[..16].to_owned()
 }
@@ -59,7 +61,8 @@ fn group_name(cause: Option<&Cause>) -> String {
     cause.map_or_else(|| SOURCE.to_owned(), |cause| format!("{GROUP_PREFIX}{}", cause_id(cause)))
 }
 
-/// One cause at one site. Without a cause, it stands for the site's other problems.
+/// One cause of failure at one site. If `cause` is `None`, the failure represents all the site's problems that have no
+/// alert of their own.
 struct Failure<'a> {
     key: String,
     site: &'a SiteState,
@@ -74,11 +77,11 @@ impl<'a> Failure<'a> {
     }
 
     /// Whether the site has reported the failure on its current connection.
-    fn is_live(&self) -> bool {
+    fn is_reported_on_current_connection(&self) -> bool {
         self.site.live_health() != Health::Unknown
     }
 
-    fn report(&self, pass: &mut Pass<'_>) {
+    fn report(&self, pass: &mut SiteScan<'_>) {
         let name = &self.site.name;
         let mut failure = pass.failure(SOURCE, format!("site {name} is unhealthy"), &[("site", name)]);
         if let Some(cause) = &self.cause {
@@ -91,17 +94,17 @@ impl<'a> Failure<'a> {
     }
 }
 
-/// Failures by their shared cause.
+/// Failures, grouped by the result of `grouping_cause`.
 type FailuresByCause<'a> = BTreeMap<Option<Cause>, Vec<Failure<'a>>>;
 
 /// The rate limits on individual alerts.
 #[derive(Clone, Default)]
-struct Allowances {
+struct AlertRateLimits {
     fleet: TokenBucket,
     sites: BTreeMap<String, TokenBucket>,
 }
 
-impl Allowances {
+impl AlertRateLimits {
     fn try_take_for_site(&mut self, site: &str, now: Instant) -> bool {
         self.sites.entry(site.to_owned()).or_default().try_take(SITE_CAUSE_RATE, now)
     }
@@ -109,36 +112,37 @@ impl Allowances {
 
 #[derive(Default)]
 pub(super) struct UnhealthySites {
-    /// The keys of the individual alerts that wait for the `for` delay.
+    /// The keys of the individual alerts that are waiting for the `for` delay to end.
     pending: BTreeSet<String>,
-    /// The keys of the failures that a group stands for.
+    /// The keys of the failures that are covered by a group alert.
     grouped: BTreeSet<String>,
-    /// An alert counts when it opens, so a failure that ends or joins a group before then costs nothing.
-    allowances: Allowances,
+    /// The rate limits. An alert counts against these limits only when it opens. A failure therefore does not count if
+    /// it ends or joins a group before its alert opens.
+    allowances: AlertRateLimits,
 }
 
 impl UnhealthySites {
     /// Counts the alerts that have opened since the last call against the rate limits.
-    pub(super) fn count_opened_alerts(&mut self, now: Instant, queue: &Queue<'_>) {
+    pub(super) fn charge_opened_alerts_to_rate_limits(&mut self, now: Instant, queue: &Queue<'_>) {
         for key in self.pending.extract_if(.., |key| queue.has_alert(key)) {
             self.allowances.fleet.try_take(INDIVIDUAL_ALERT_RATE, now);
             self.allowances.try_take_for_site(site_of_key(&key), now);
         }
     }
 
-    pub(super) fn observe(&mut self, pass: &mut Pass<'_>, sites: &[SiteState]) {
+    pub(super) fn observe(&mut self, pass: &mut SiteScan<'_>, sites: &[SiteState]) {
         let mut open: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-        pass.open_keys(SITE_PREFIX).for_each(|key| open.entry(site_of_key(key)).or_default().push(key));
+        pass.open_alert_keys(SITE_PREFIX).for_each(|key| open.entry(site_of_key(key)).or_default().push(key));
         let mut unreported = FailuresByCause::new();
         for site in sites {
             for failure in observe_site(pass, site, &open.remove(site.name.as_str()).unwrap_or_default()) {
-                unreported.entry(failure.cause.as_ref().map(shared_cause)).or_default().push(failure);
+                unreported.entry(failure.cause.as_ref().map(grouping_cause)).or_default().push(failure);
             }
         }
-        open.into_values().flatten().for_each(|key| pass.resolve(key, Some(UNMONITORED)));
+        open.into_values().flatten().for_each(|key| pass.resolve(key, Some(UNMONITORED_REMARK)));
         let (individual, mut groups) = self.split_off_groups(pass, unreported);
         for failure in self.report_within_limits(pass, individual) {
-            let cause = failure.cause.as_ref().map(shared_cause).filter(|it| groups.contains_key(&Some(it.clone())));
+            let cause = failure.cause.as_ref().map(grouping_cause).filter(|it| groups.contains_key(&Some(it.clone())));
             groups.entry(cause).or_default().push(failure);
         }
         self.grouped = groups.values().flatten().map(|failure| failure.key.clone()).collect();
@@ -147,28 +151,30 @@ impl UnhealthySites {
         }
         groups.iter().for_each(|(cause, failures)| report_group(pass, cause.as_ref(), failures));
         let is_any_failing = sites.iter().any(|site| site.live_health() == Health::Failing);
-        pass.resolve_other_groups(GROUP_PREFIX, is_any_failing.then_some(REPLACED));
+        pass.resolve_other_groups(GROUP_PREFIX, is_any_failing.then_some(REPLACED_REMARK));
     }
 
-    /// Returns the failures that may get individual alerts, and the groups of the others.
+    /// Splits the failures into those that may get individual alerts and those that are reported in groups.
     fn split_off_groups<'a>(
         &self,
-        pass: &Pass<'_>,
+        pass: &SiteScan<'_>,
         unreported: FailuresByCause<'a>,
     ) -> (Vec<Failure<'a>>, FailuresByCause<'a>) {
         let open: BTreeSet<&str> =
-            pass.open_keys(GROUP_PREFIX).filter_map(|key| Some(key.rsplit_once('/')?.0)).collect();
+            pass.open_alert_keys(GROUP_PREFIX).filter_map(|key| Some(key.rsplit_once('/')?.0)).collect();
         let is_open = |cause: &Option<Cause>| open.contains(group_name(cause.as_ref()).as_str());
         let mut causes: Vec<_> = unreported.into_iter().collect();
         causes.sort_by_cached_key(|(cause, failures)| Reverse((is_open(cause), failures.len())));
         let (mut individual, mut groups, mut scattered) = (Vec::new(), FailuresByCause::new(), Vec::new());
         for (cause, mut failures) in causes {
-            // A new leader does not know the members of an open group, and assumes that it has all sites of its cause.
+            // A new leader does not know which sites are in an open group, so it assumes that the group includes every
+            // site with the group's cause.
             let is_inherited = pass.is_starting && is_open(&cause);
             let is_member = |failure: &Failure<'_>| is_inherited || self.grouped.contains(&failure.key);
-            failures.retain(|failure| failure.is_live() || is_member(failure));
+            failures.retain(|failure| failure.is_reported_on_current_connection() || is_member(failure));
             let is_widespread = is_inherited || failures.len() > INDIVIDUAL_ALERTS_MAX;
-            // Once the group's message is out, only an alert of its own tells the receiver about another site.
+            // Count the sites that are not in the group yet. Once the group's message has been sent, the receiver
+            // learns about such a site only if the site gets its own alert.
             let new = failures.iter().filter(|failure| !is_member(failure)).count();
             if !is_widespread || is_open(&cause) && new <= INDIVIDUAL_ALERTS_MAX {
                 individual.extend(failures.extract_if(.., |failure| !is_member(failure)));
@@ -180,7 +186,7 @@ impl UnhealthySites {
                 groups.entry(cause).or_default().extend(failures);
             }
         }
-        // The sites that are left from a larger outage get their own alerts once they are few.
+        // The sites that are still failing after a larger outage get individual alerts once few enough of them remain.
         let is_inherited = pass.is_starting && is_open(&None);
         if is_inherited {
             scattered.extend(individual.extract_if(.., |failure| !self.pending.contains(&failure.key)));
@@ -188,15 +194,20 @@ impl UnhealthySites {
         if is_inherited || scattered.len() > INDIVIDUAL_ALERTS_MAX {
             groups.entry(None).or_default().extend(scattered);
         } else {
-            individual.extend(scattered.into_iter().filter(Failure::is_live));
+            individual.extend(scattered.into_iter().filter(Failure::is_reported_on_current_connection));
         }
         groups.retain(|_, failures| !failures.is_empty());
         (individual, groups)
     }
 
     /// Reports as many failures individually as the rate limits allow, and returns the others.
-    fn report_within_limits<'a>(&mut self, pass: &mut Pass<'_>, mut failures: Vec<Failure<'a>>) -> Vec<Failure<'a>> {
-        // Running delays continue, and new failures have priority over those that a group has already reported.
+    fn report_within_limits<'a>(
+        &mut self,
+        pass: &mut SiteScan<'_>,
+        mut failures: Vec<Failure<'a>>,
+    ) -> Vec<Failure<'a>> {
+        // Sort the pending alerts first, so that their `for` delays keep running. New failures come next, and failures
+        // that a group alert already covers come last.
         failures.sort_by_cached_key(|it| (!self.pending.contains(&it.key), self.grouped.contains(&it.key)));
         self.pending.clear();
         let (mut allowances, mut remaining) = (self.allowances.clone(), Vec::new());
@@ -223,8 +234,8 @@ impl UnhealthySites {
     }
 }
 
-/// Updates the `open` alerts of a site, and returns its failures that have no open alert.
-fn observe_site<'a>(pass: &mut Pass<'_>, site: &'a SiteState, open: &[&str]) -> Vec<Failure<'a>> {
+/// Updates the `open` alerts of a site, and returns the site's failures that have no open alert.
+fn observe_site<'a>(pass: &mut SiteScan<'_>, site: &'a SiteState, open: &[&str]) -> Vec<Failure<'a>> {
     let health = site.live_health();
     let mut failures = Vec::new();
     if let Some(stored) = site.report.as_ref().filter(|_| site.health() == Health::Failing) {
@@ -234,33 +245,38 @@ fn observe_site<'a>(pass: &mut Pass<'_>, site: &'a SiteState, open: &[&str]) -> 
         open.iter().filter(|key| is_crowded || hidden.iter().any(|it| it == *key)).for_each(|key| pass.silence(key));
     }
     for failure in failures.extract_if(.., |failure| open.contains(&failure.key.as_str())) {
-        if failure.is_live() {
+        if failure.is_reported_on_current_connection() {
             failure.report(pass);
         }
     }
     for key in open {
         let is_replaced = health == Health::Failing && *key == site_key(&site.name, None);
-        if health == Health::Unknown { pass.silence(key) } else { pass.resolve(key, is_replaced.then_some(REPLACED)) }
+        if health == Health::Unknown {
+            pass.silence(key)
+        } else {
+            pass.resolve(key, is_replaced.then_some(REPLACED_REMARK))
+        }
     }
     failures
 }
 
-/// Returns the causes of a failing site. `None` stands for the causes that belong to the alert for the whole site.
-fn alert_causes(pass: &Pass<'_>, site: &SiteState, stored: &StoredReport) -> BTreeSet<Option<Cause>> {
+/// Returns the causes of a failing site. A `None` entry represents the causes that are covered by the alert for the
+/// whole site.
+fn alert_causes(pass: &SiteScan<'_>, site: &SiteState, stored: &StoredReport) -> BTreeSet<Option<Cause>> {
     if !pass.is_upgraded {
         return BTreeSet::from([None]);
     }
     let covered_until_ms =
         pass.queue.alert(&site_key(&site.name, None)).map(|alert| alert.known.started_at_ms + CLOCK_TOLERANCE_MS);
     let is_separate = |cause: &Cause| {
-        !covered_until_ms.is_some_and(|until_ms| causes::existed_at(stored, cause, until_ms))
+        !covered_until_ms.is_some_and(|until_ms| causes::cause_existed_at_time(stored, cause, until_ms))
             || pass.queue.has_alert(&site_key(&site.name, Some(cause)))
     };
     let listed = causes::listed_causes(&stored.report).into_iter().map(|cause| Some(cause).filter(is_separate));
     listed.chain(causes::has_unlisted_causes(&stored.report).then_some(None)).collect()
 }
 
-fn report_group(pass: &mut Pass<'_>, cause: Option<&Cause>, failures: &[Failure<'_>]) {
+fn report_group(pass: &mut SiteScan<'_>, cause: Option<&Cause>, failures: &[Failure<'_>]) {
     let names: BTreeSet<&str> = failures.iter().map(|failure| failure.site.name.as_str()).collect();
     let names = Vec::from_iter(names);
     let mut group = pass.failure(SOURCE, describe_sites(names.len(), "unhealthy"), &[]);

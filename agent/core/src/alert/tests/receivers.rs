@@ -1,4 +1,4 @@
-//! Receivers that reject a message, ask for a delay, or need open alerts repeated.
+//! Tests with receivers that reject a message, request a retry delay, or require repeats of open alerts.
 
 use super::*;
 use crate::alert::repetition::BATCH_ALERTS_MAX;
@@ -10,8 +10,9 @@ fn failure(retry: Retry) -> DeliveryError {
     DeliveryError { message: "refused".to_owned(), retry }
 }
 
-/// Returns a notifier that has delivered this many failures, to a receiver that wants them again every minute.
-fn with_repeated_alerts(count: usize) -> NotifierHarness {
+/// Returns a harness whose notifier has delivered `count` failures. The receiver requests a repeat of the open alerts
+/// every minute.
+fn harness_with_repeated_alerts(count: usize) -> NotifierHarness {
     let mut world = NotifierHarness::new("", 0, 1000);
     world.repeat_result = Some(Ok(Some(MINUTE)));
     (0..count).for_each(|number| world.set_service_status(&format!("s{number}"), Critical));
@@ -38,7 +39,7 @@ fn a_rejected_message_is_dropped_and_counted_once() {
 }
 
 #[test]
-fn a_requested_delay_is_honored_up_to_an_hour() {
+fn a_receiver_can_delay_a_retry_by_up_to_an_hour() {
     for (requested_s, expected_s) in [(0, 1), (90, 90), (1_000_000, 3600)] {
         let mut world = NotifierHarness::new("", 0, 1000);
         (world.is_online, world.retry) = (false, Retry::After(Duration::from_secs(requested_s)));
@@ -52,8 +53,8 @@ fn a_requested_delay_is_honored_up_to_an_hour() {
 }
 
 #[test]
-fn open_alerts_are_repeated_in_batches_without_a_write() {
-    let mut world = with_repeated_alerts(BATCH_ALERTS_MAX + 1);
+fn open_alerts_are_repeated_in_batches_without_a_raft_write() {
+    let mut world = harness_with_repeated_alerts(BATCH_ALERTS_MAX + 1);
     let writes = world.writes;
     world.wait(120);
     assert_eq!(batch_sizes(&world), [BATCH_ALERTS_MAX, 1, BATCH_ALERTS_MAX, 1]);
@@ -64,14 +65,14 @@ fn open_alerts_are_repeated_in_batches_without_a_write() {
 
 #[test]
 fn a_new_leader_repeats_the_open_alerts_at_once() {
-    let mut world = with_repeated_alerts(2);
+    let mut world = harness_with_repeated_alerts(2);
     world.elect_new_leader();
     assert_eq!((batch_sizes(&world), world.received.len()), (vec![2], 2));
 }
 
 #[test]
 fn an_alert_is_not_repeated_while_messages_are_queued_or_after_its_recovery() {
-    let mut world = with_repeated_alerts(1);
+    let mut world = harness_with_repeated_alerts(1);
     world.is_online = false;
     world.set_service_status("db", Critical);
     world.set_service_status("db", Passing);
@@ -83,8 +84,8 @@ fn an_alert_is_not_repeated_while_messages_are_queued_or_after_its_recovery() {
 }
 
 #[test]
-fn a_recovery_waits_for_the_repeat_in_flight() {
-    let mut world = with_repeated_alerts(1);
+fn a_recovery_message_is_not_sent_while_a_repeat_is_in_flight() {
+    let mut world = harness_with_repeated_alerts(1);
     world.repeat_result = None;
     world.set_service_status("s0", Passing);
     world.now = world.now + MINUTE;
@@ -97,11 +98,11 @@ fn a_recovery_waits_for_the_repeat_in_flight() {
 }
 
 #[test]
-fn a_failed_batch_is_reported_and_does_not_block_the_others() {
+fn a_failed_batch_is_reported_and_does_not_block_other_batches() {
     for (retry, expected) in
         [(Retry::Never, &[BATCH_ALERTS_MAX, 1, BATCH_ALERTS_MAX, 1][..]), (Retry::Soon, &[BATCH_ALERTS_MAX, 1])]
     {
-        let mut world = with_repeated_alerts(BATCH_ALERTS_MAX + 1);
+        let mut world = harness_with_repeated_alerts(BATCH_ALERTS_MAX + 1);
         world.repeat_result = Some(Err(failure(retry)));
         world.wait(120);
         assert_eq!(batch_sizes(&world), expected, "{retry:?}");
@@ -110,8 +111,8 @@ fn a_failed_batch_is_reported_and_does_not_block_the_others() {
 }
 
 #[test]
-fn a_plugin_that_declines_repeats_is_asked_again_after_a_reload() {
-    let mut world = with_repeated_alerts(BATCH_ALERTS_MAX + 1);
+fn open_alerts_are_repeated_after_a_reload_even_if_the_plugin_declined_to_repeat_them() {
+    let mut world = harness_with_repeated_alerts(BATCH_ALERTS_MAX + 1);
     world.repeat_result = Some(Ok(None));
     world.wait(600);
     assert_eq!(world.repeated.len(), 1);

@@ -9,7 +9,7 @@ use crate::fleet::registry::{Device, Site};
 use crate::fleet::report::{ConnectionDetails, Report, StoredReport};
 
 /// The seconds until an offline site is reported: the sum of the `offline_after` and `for` settings.
-const OFFLINE_S: u64 = 120 + DELAY_S;
+const OFFLINE_ALERT_DELAY_S: u64 = 120 + DELAY_S;
 
 #[derive(Clone, Copy, PartialEq)]
 enum SiteCondition {
@@ -89,7 +89,7 @@ fn a_failing_site_raises_one_alert_that_survives_leader_elections() {
     let mut world = NotifierHarness::hub_harness_with_sites(3);
     world.set_service_status("web", Critical);
     let broken = |number| [SiteCondition::Healthy, SiteCondition::Unhealthy, SiteCondition::Offline][number];
-    world.set_sites_and_wait(3, broken, OFFLINE_S - 1);
+    world.set_sites_and_wait(3, broken, OFFLINE_ALERT_DELAY_S - 1);
     assert_eq!(world.new_titles(), ["CRITICAL: site s1 is unhealthy"]);
     world.wait(1);
     assert_eq!(world.new_titles(), ["CRITICAL: site s2 is offline"]);
@@ -107,7 +107,7 @@ fn a_failing_site_raises_one_alert_that_survives_leader_elections() {
 }
 
 #[test]
-fn a_report_from_an_earlier_connection_does_not_alert() {
+fn a_report_from_an_earlier_connection_does_not_raise_an_alert() {
     let (mut world, mut sites) =
         (NotifierHarness::hub_harness_with_sites(1), site_states(1, |_| SiteCondition::Unhealthy));
     Arc::make_mut(sites[0].connection.as_mut().unwrap()).since_ms = 1;
@@ -132,7 +132,7 @@ fn a_mass_outage_raises_one_alert_and_does_not_hide_later_failures() {
     assert_eq!(world.new_titles(), ["CRITICAL: 4000 sites are offline"]);
 
     let outage = |number| if number < 4000 || number == 4999 { SiteCondition::Offline } else { SiteCondition::Healthy };
-    world.set_sites_and_wait(5000, outage, OFFLINE_S);
+    world.set_sites_and_wait(5000, outage, OFFLINE_ALERT_DELAY_S);
     assert_eq!(world.new_titles(), ["CRITICAL: site s4999 is offline"]);
     world.elect_leader_with_sites(5000, outage);
     world.wait(3600);
@@ -162,7 +162,7 @@ fn alerts_are_batched_when_many_sites_fail_one_after_another() {
 }
 
 #[test]
-fn a_stopped_rollout_keeps_its_alert_open_until_an_operator_acts() {
+fn an_alert_for_a_stopped_rollout_stays_open_until_an_operator_acts() {
     let mut world = NotifierHarness::hub_harness_with_sites(0);
     let mut set = |id: u64, failure: Option<&str>| {
         let text = serde_json::json!({"Rollout": {"ID": id, "To": 40 + id, "Failure": failure}}).to_string();

@@ -11,21 +11,22 @@ use crate::state::State;
 use crate::state::document::Content;
 use crate::state::tables::{Collection, Document, DocumentOp, Index, UnixMs};
 
-/// The maximum length of [`DatacenterCa::replaced`]. The first entry always stays, because the invitation names it.
+/// The maximum length of [`DatacenterCa::replaced`]. The first entry is never removed, because it is the CA that the
+/// original invitation names.
 const REPLACED_CAS_MAX: usize = 32;
 
-/// The CA that is trusted for one datacenter's name.
+/// The CA that is trusted to issue certificates for one datacenter name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct DatacenterCa {
     /// The certificate, as DER in base64.
     pub authority: String,
-    /// Whether the remote datacenter invited the local datacenter. Accepting another invitation from the inviter
-    /// replaces the CA.
+    /// Whether the remote datacenter invited the local datacenter. If so, the stored CA is replaced when the local
+    /// datacenter accepts another invitation from the remote datacenter.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub inviter: bool,
-    /// The digests of the CAs that the datacenter has replaced, oldest first. They are never trusted again, although an
-    /// invitation in the configuration may still name one.
+    /// The digests of the datacenter's former CAs, oldest first. A former CA is never trusted again, even if an
+    /// invitation in the configuration still names it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub replaced: Vec<Digest>,
 }
@@ -42,7 +43,7 @@ pub struct DatacenterApplicant<'a> {
     pub invitation: u64,
     /// The invitation secret.
     pub secret: [u8; 16],
-    /// Whether a shared or stored CA already verifies the applicant's certificate.
+    /// Whether the applicant's certificate can already be verified with a shared CA or a stored CA.
     pub is_trusted: bool,
     /// Whether the WAN pool has a different datacenter of this name.
     pub is_name_in_use: bool,
@@ -82,12 +83,13 @@ fn put_datacenter_ca(datacenter: &str, ca: &Content<DatacenterCa>, index: Index)
 }
 
 /// Trusts a CA for one datacenter's name. The write fails if the name already has a CA.
-pub fn trust_datacenter(datacenter: &str, authority: String) -> DocumentOp {
+pub fn trust_datacenter_op(datacenter: &str, authority: String) -> DocumentOp {
     put_datacenter_ca(datacenter, &Content::new(DatacenterCa { authority, inviter: false, replaced: Vec::new() }), 0)
 }
 
-/// Trusts the CA in an invitation that this datacenter has accepted. `None` if there is nothing to write.
-pub fn trust_inviting_datacenter(state: &State, datacenter: &str, authority: &str) -> Option<DocumentOp> {
+/// Returns the operation that trusts the inviter's CA, taken from an invitation that this datacenter has accepted.
+/// Returns `None` if there is nothing to write.
+pub fn trust_inviting_datacenter_op(state: &State, datacenter: &str, authority: &str) -> Option<DocumentOp> {
     let known = DatacenterCa { authority: authority.to_owned(), inviter: true, replaced: Vec::new() };
     let digest = Digest::of(&STANDARD.decode(authority).unwrap_or_default());
     match state.datacenter_ca(datacenter) {
@@ -99,9 +101,10 @@ pub fn trust_inviting_datacenter(state: &State, datacenter: &str, authority: &st
     }
 }
 
-/// Trusts `next` in place of `former`, which has cross-signed it. Both are DER. Returns `None` unless `former` is the
-/// stored CA and `next` is new.
-pub fn follow_datacenter_ca(state: &State, datacenter: &str, former: &[u8], next: &[u8]) -> Option<DocumentOp> {
+/// Returns the operation that replaces the trusted CA `former` with `next`. `former` must have cross-signed `next`.
+/// Both are DER certificates. Returns `None` if `former` is not the stored CA, or if `next` is or was the datacenter's
+/// CA.
+pub fn replace_datacenter_ca_op(state: &State, datacenter: &str, former: &[u8], next: &[u8]) -> Option<DocumentOp> {
     let Record { mut content, index } = state.datacenter_ca(datacenter)?;
     let stored = &mut content.known;
     if stored.authority != STANDARD.encode(former) || former == next || stored.replaced.contains(&Digest::of(next)) {
@@ -132,7 +135,8 @@ pub fn admit_datacenter(
         if refusal == Refusal::Used { AdmissionError::Used } else { AdmissionError::Invitation(refusal) }
     })?;
     let exclusion = state.pool_exclusion(name);
-    // Only the first use of an invitation readmits a removed datacenter.
+    // Reject an excluded datacenter. As an exception, a removed datacenter is readmitted if its invitation has not been
+    // used before.
     if let Some(exclusion) = exclusion.filter(|exclusion| *exclusion != WanPoolExclusion::Removed || redeemed.is_none())
     {
         return Err(AdmissionError::Excluded(name.to_owned(), exclusion));
@@ -148,7 +152,7 @@ pub fn admit_datacenter(
         return Err(AdmissionError::NameTaken(name.to_owned()));
     }
     let mut ops = vec![store_invitation_op(invitation, &Content { known, ..record.content }, record.index)];
-    ops.extend((!is_trusted).then(|| trust_datacenter(name, applicant.ca.clone())));
+    ops.extend((!is_trusted).then(|| trust_datacenter_op(name, applicant.ca.clone())));
     ops.extend(registry::readmit(state, name));
     Ok(ops)
 }

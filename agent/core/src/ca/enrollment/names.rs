@@ -12,7 +12,7 @@ use agent_gossip::NAME_BYTES_MAX;
 const NAMES_MAX: usize = 32;
 
 /// The maximum total length of the DNS names. The request must fit into the 4 KiB that an anonymous caller may send.
-const DNS_BYTES_MAX: usize = 1536;
+const DNS_NAMES_BYTES_MAX: usize = 1536;
 
 /// Additional names for the HTTPS certificate of an `auto_encrypt` client.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,7 +30,7 @@ pub enum NameError {
     /// The alternative names exceed a limit.
     #[error(
         "auto_encrypt.dns_san and ip_san are too long: remove some entries (the limits are {NAMES_MAX} entries in \
-         total and {DNS_BYTES_MAX} bytes for all DNS names together)"
+         total and {DNS_NAMES_BYTES_MAX} bytes for all DNS names together)"
     )]
     TooLong,
     /// A DNS name is malformed.
@@ -51,7 +51,7 @@ impl AlternativeNames {
     /// There are too many names, or a name is malformed or identifies another agent.
     pub fn check(&self, datacenter: &str, domain: &str) -> Result<(), NameError> {
         let bytes: usize = self.dns_names.iter().map(String::len).sum();
-        if self.dns_names.len() + self.addresses.len() > NAMES_MAX || bytes > DNS_BYTES_MAX {
+        if self.dns_names.len() + self.addresses.len() > NAMES_MAX || bytes > DNS_NAMES_BYTES_MAX {
             return Err(NameError::TooLong);
         }
         let own_role = Principal::Client { datacenter: datacenter.to_ascii_lowercase(), node: None };

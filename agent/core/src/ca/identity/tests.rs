@@ -17,7 +17,7 @@ fn principal_of(names: &[Name<'_>]) -> Principal {
 }
 
 #[test]
-fn parses_names_in_consul_and_lictor_certificates() {
+fn agent_identities_are_parsed_from_consul_and_lictor_certificate_names() {
     let cases = [
         (Name::Dns("server.dc1.consul"), server_principal("dc1", None)),
         (Name::Dns("*.dc1.consul"), server_principal("dc1", None)),
@@ -34,7 +34,7 @@ fn parses_names_in_consul_and_lictor_certificates() {
 }
 
 #[test]
-fn certificate_names_that_identify_no_agent_are_anonymous() {
+fn a_certificate_is_anonymous_if_its_names_identify_no_agent() {
     let names = [
         Name::Dns("localhost"),
         Name::Dns("consul"),
@@ -59,7 +59,7 @@ fn certificate_names_that_identify_no_agent_are_anonymous() {
 }
 
 #[test]
-fn certificates_for_plain_hosts_or_clients_or_mesh_services_never_identify_a_server() {
+fn a_server_is_never_identified_by_a_host_client_or_mesh_certificate() {
     let cases: [(&[&str], _); 4] = [
         (&["web1.example.test"], client_principal("dc1", None)),
         (&["client.dc2.consul"], client_principal("dc2", None)),
@@ -118,7 +118,7 @@ fn authorization_matches_the_permission_table() {
 
 proptest! {
     #[test]
-    fn malformed_names_never_panic(
+    fn parsing_a_malformed_name_never_panics(
         name in r"(spiffe://|agent/|server|client|/dc/|/id/|\.|%|dc1|consul|\PC){0,12}", domain in r"(consul|\.|\PC){0,3}",
     ) {
         for name in [Name::Dns(&name), Name::Uri(&name)] {

@@ -1,4 +1,5 @@
-//! The definitions in the applied bundle, which nodes run. Each node also stores the definitions in its data directory.
+//! The definitions that the applied bundle provides for nodes to run. Each node also stores the definitions in its data
+//! directory.
 
 use std::collections::BTreeMap;
 
@@ -47,7 +48,8 @@ pub struct NodeDefinitions {
     pub is_undo: bool,
     /// The digest of the bundle's list of items. Empty if the definitions come from a server of version 0.7.
     pub items: String,
-    /// The bundle's timeout, until the site has confirmed the bundle. [`super::topic`] does not signal the confirmation.
+    /// The bundle's confirmation timeout; `None` once the site has confirmed the bundle. [`super::topic`] does not
+    /// signal the change to `None`.
     pub unconfirmed: Option<Timeout>,
     /// Plugins, services, checks and templates, in this order.
     pub definitions: Vec<NamedDefinition>,
@@ -62,12 +64,12 @@ pub struct NodeDefinitions {
 }
 
 impl State {
-    /// The definitions of the applied bundle. Topic: [`super::topic`].
+    /// The definitions of the applied bundle. To learn of changes, watch [`super::topic`].
     pub fn node_definitions(&self) -> NodeDefinitions {
         let applied = self.applied_bundle_record().unwrap_or_default();
         let items = |kind| self.applied_items(item_id(kind, ""));
-        // The leader has decoded every definition. A definition that this node cannot decode gets an empty body, so
-        // that the node reports it.
+        // The leader has already decoded every definition, but decoding can still fail on this node. In that case, use
+        // an empty body, so that the node reports the definition as a problem.
         let decode = |Item { kind, name, content }| {
             let definition = self.blob(&content).and_then(|bytes| serde_json::from_slice(&bytes).ok());
             NamedDefinition { kind, name, definition: definition.unwrap_or_default() }

@@ -67,7 +67,8 @@ impl HubPermissions {
         }
     }
 
-    /// Requires the permission to write or delete an item. [`DefinitionValidator`] covers services, checks and templates.
+    /// Requires the permission to write or delete an item. [`DefinitionValidator`] covers services, checks and
+    /// templates.
     pub(super) fn require_item(&self, kind: ItemKind, name: &str) -> Result<(), MissingPermission> {
         match kind {
             ItemKind::Prefix => self.require(Access::Write, Resource::KeyPrefix(name), "write on all keys below it"),
@@ -165,8 +166,8 @@ pub fn is_content_validated(kind: ItemKind) -> bool {
 }
 
 impl SiteLimits {
-    /// Whether the hub may publish or select a version under this name in the site's plugin store. The version would
-    /// run with the grants of the site's own `plugin` block.
+    /// Whether the hub may publish or select a plugin version under this name in the site's plugin store. The hub needs
+    /// explicit permission, because the plugin would run with the grants of the site's own `plugin` block.
     pub fn may_replace_plugin(&self, name: &str) -> bool {
         self.replaceable_plugins.iter().any(|listed| listed == name || release::store_name(listed) == name)
     }
@@ -183,7 +184,8 @@ impl SiteLimits {
         })
     }
 
-    /// Validates one item against the settings. `items` must have the signature of a plugin file, if there is one.
+    /// Validates one item against the settings. If the item is a signed plugin file, `items` must contain its
+    /// signature.
     ///
     /// # Errors
     /// Why the site does not accept the item.

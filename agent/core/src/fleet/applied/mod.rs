@@ -1,8 +1,8 @@
 //! The desired state at a site: the record of the applied bundle, and the rules that change it.
 //!
 //! The site's leader stores the blobs of a bundle ([`transfer`]), validates the bundle ([`limits`]), and proposes one
-//! command that applies all of it ([`plan`]). Each node then runs the definitions that select it ([`NodeDefinitions`]).
-//! A bundle that cuts the uplink or crashes an agent is reverted ([`confirmation`]).
+//! command that applies the whole bundle ([`plan`]). Each node then runs the definitions that apply to that node
+//! ([`NodeDefinitions`]). A bundle is reverted if it cuts the uplink or crashes an agent ([`confirmation`]).
 //!
 //! [`Collection::Applied`] has a `head` document, one document for each item, the list of blobs that an undo would
 //! need, and the documents of [`confirmation`].
@@ -28,7 +28,7 @@ use crate::state::State;
 use crate::state::tables::{Collection, Index};
 use crate::watch::Topic;
 
-const HEAD_ID: &str = "head";
+const APPLIED_BUNDLE_DOCUMENT_ID: &str = "head";
 const PREVIOUS_BLOBS_DOCUMENT_ID: &str = "previous";
 const ITEM_PREFIX: &str = "item/";
 
@@ -47,7 +47,7 @@ pub struct AppliedBundleRecord {
 }
 
 impl AppliedBundleRecord {
-    /// The start of the digest of the list of items.
+    /// Returns a short prefix of the `items` digest.
     pub fn short_items_digest(&self) -> String {
         self.items.chars().take(12).collect()
     }
@@ -55,7 +55,7 @@ impl AppliedBundleRecord {
 
 /// Returns the topic that signals a change of the applied bundle.
 pub fn topic() -> Topic {
-    Topic::document(Collection::Applied, HEAD_ID)
+    Topic::document(Collection::Applied, APPLIED_BUNDLE_DOCUMENT_ID)
 }
 
 /// Returns the name under which a site's plugin store holds a plugin file from the hub. The name differs from the
@@ -70,19 +70,20 @@ pub(crate) fn item_id(kind: ItemKind, name: &str) -> String {
 }
 
 impl State {
-    /// Returns the record of the applied bundle, or `None` if no hub has provided a desired state. Topic: [`topic`].
+    /// Returns the record of the applied bundle, or `None` if no hub has provided a desired state. To learn of changes,
+    /// watch [`topic`].
     pub fn applied_bundle_record(&self) -> Option<AppliedBundleRecord> {
-        serde_json::from_str(&self.document(Collection::Applied, HEAD_ID).value?.text).ok()
+        serde_json::from_str(&self.document(Collection::Applied, APPLIED_BUNDLE_DOCUMENT_ID).value?.text).ok()
     }
 
-    /// The revision that this site has applied, or zero. Topic: [`topic`].
+    /// The revision that this site has applied, or zero. To learn of changes, watch [`topic`].
     pub fn applied_revision(&self) -> RevisionId {
         self.applied_bundle_record().map_or(0, |applied| applied.revision)
     }
 
     /// The last index at which the applied bundle changed.
     pub fn applied_index(&self) -> Index {
-        self.document(Collection::Applied, HEAD_ID).index
+        self.document(Collection::Applied, APPLIED_BUNDLE_DOCUMENT_ID).index
     }
 
     /// The items that this site has applied.

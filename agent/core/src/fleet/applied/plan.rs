@@ -10,7 +10,8 @@ use serde::Serialize;
 use super::confirmation;
 use super::limits::{ContentError, HubPermissions, decode_item_content, signature_of};
 use super::{
-    AppliedBundleRecord, HEAD_ID, ITEM_PREFIX, PREVIOUS_BLOBS_DOCUMENT_ID, PreviousBlobs, item_id, plugin_store_name,
+    APPLIED_BUNDLE_DOCUMENT_ID, AppliedBundleRecord, ITEM_PREFIX, PREVIOUS_BLOBS_DOCUMENT_ID, PreviousBlobs, item_id,
+    plugin_store_name,
 };
 use crate::acl::record::Record;
 use crate::digest::Digest;
@@ -55,7 +56,8 @@ pub(super) fn bundle_ops(
     let mut ops = Vec::new();
     for (kind, name) in before.items.keys().filter(|key| !bundle.items.contains_key(key)) {
         ops.push(delete_record_op(Collection::Applied, item_id(*kind, name)));
-        // If the hub has lost write access to an item, the item is kept and now belongs to the site.
+        // If the hub has lost write access to a removed item, do not delete the item. The item then belongs to the
+        // site.
         match (kind, allowed.require_item(*kind, name)) {
             (ItemKind::Key, Ok(())) => ops.push(BundleOp::DeleteKey(name.clone())),
             (ItemKind::Policy, Ok(())) => ops.push(delete_record_op(Collection::AclPolicy, policy_id(name))),
@@ -73,7 +75,7 @@ pub(super) fn bundle_ops(
             ItemKind::Key if !has_key_with_content(state, name, content) => {
                 ops.push(BundleOp::PutKey(name.clone(), *content))
             }
-            ItemKind::Policy => ops.extend(put_policy(state, name, decode_item_content(state, content)?)),
+            ItemKind::Policy => ops.extend(put_policy_op(state, name, decode_item_content(state, content)?)),
             _ => {}
         }
     }
@@ -83,8 +85,8 @@ pub(super) fn bundle_ops(
     Ok(ops)
 }
 
-/// Returns the command that stops managing a hub's items after the site has left that hub. Keys, policies and plugin
-/// files are kept.
+/// Returns the command that releases a hub's items from management after the site has left that hub. Keys, policies and
+/// plugin files are kept.
 pub fn release_managed_items_command(state: &State) -> Option<Command> {
     let hub = state.applied_bundle_record()?.hub;
     if state.hubs().any(|(name, _)| name == hub) {
@@ -93,7 +95,8 @@ pub fn release_managed_items_command(state: &State) -> Option<Command> {
     let items =
         state.documents_with_id_prefix(Collection::Applied, ITEM_PREFIX).map(|(_, document)| document.id.clone());
     let items = items.chain(confirmation::DOCUMENT_IDS.map(str::to_owned));
-    let ids = items.chain([HEAD_ID, CHANGE_DOCUMENT_ID, PREVIOUS_BLOBS_DOCUMENT_ID].map(str::to_owned));
+    let ids =
+        items.chain([APPLIED_BUNDLE_DOCUMENT_ID, CHANGE_DOCUMENT_ID, PREVIOUS_BLOBS_DOCUMENT_ID].map(str::to_owned));
     guarded_bundle_command(state, ids.map(|id| delete_record_op(Collection::Applied, id)).collect())
 }
 
@@ -110,11 +113,12 @@ pub fn managed_topics(bundle: &Bundle) -> Vec<Topic> {
     topics.collect::<BTreeSet<_>>().into_iter().collect()
 }
 
-/// Returns the operation that makes a command conditional on the currently applied bundle, so that a former leader
-/// changes nothing.
+/// Returns an operation that makes a command fail if the applied bundle has changed, so that a command from a former
+/// leader has no effect.
 pub(crate) fn expect_current_bundle_op(state: &State) -> DocumentOp {
-    let index = state.document(Collection::Applied, HEAD_ID).value.map_or(0, |head| head.modify_index);
-    DocumentOp::Expect { collection: Collection::Applied, id: HEAD_ID.to_owned(), index }
+    let index =
+        state.document(Collection::Applied, APPLIED_BUNDLE_DOCUMENT_ID).value.map_or(0, |head| head.modify_index);
+    DocumentOp::Expect { collection: Collection::Applied, id: APPLIED_BUNDLE_DOCUMENT_ID.to_owned(), index }
 }
 
 pub(super) fn guarded_bundle_command(state: &State, ops: Vec<BundleOp>) -> Option<Command> {
@@ -141,7 +145,7 @@ fn has_key_with_content(state: &State, key: &str, content: &BlobRef) -> bool {
     state.kv_get_ref(key).value.is_some_and(|entry| entry.flags == 0 && BlobRef::of(&entry.value) == *content)
 }
 
-fn put_policy(state: &State, name: &str, PolicyItem { description, rules }: PolicyItem) -> Option<BundleOp> {
+fn put_policy_op(state: &State, name: &str, PolicyItem { description, rules }: PolicyItem) -> Option<BundleOp> {
     let mut policy = Record::new(Collection::AclPolicy, &policy_id(name), name);
     policy.set("Description", description.into());
     policy.set("Rules", rules.into());
@@ -158,9 +162,10 @@ fn delete_extra_keys_ops<'a>(state: &'a State, items: &'a Items) -> impl Iterato
     with_extra_keys.map(|prefix| BundleOp::PrunePrefix(prefix.clone()))
 }
 
-/// Returns the plugin files by their names in the site's store, each with its item name and its version string. The
-/// version of a release is the digest of its component, as in [`crate::plugin::release`].
-fn stored_plugins(items: &Items) -> BTreeMap<String, (&String, BlobRef, String)> {
+/// Returns the plugin files, keyed by their names in the site's plugin store. Each value holds the item name, the
+/// content and the version string. For a release, the version is the digest of the component file, as in
+/// [`crate::plugin::release`].
+fn plugin_files_by_store_name(items: &Items) -> BTreeMap<String, (&String, BlobRef, String)> {
     let files = || items_of_kind(items, ItemKind::PluginFile);
     let components: BTreeMap<String, _> = files().map(|file| (release::store_name(file.0), file)).collect();
     let stored = files().map(|(name, content)| match components.get(name) {
@@ -173,8 +178,8 @@ fn stored_plugins(items: &Items) -> BTreeMap<String, (&String, BlobRef, String)>
 }
 
 fn plugin_change_ops(state: &State, before: &Items, items: &Items) -> Result<Vec<BundleOp>, ContentError> {
-    let wanted = stored_plugins(items);
-    let removed = stored_plugins(before).into_keys().filter(|name| !wanted.contains_key(name));
+    let wanted = plugin_files_by_store_name(items);
+    let removed = plugin_files_by_store_name(before).into_keys().filter(|name| !wanted.contains_key(name));
     let mut ops: Vec<BundleOp> = removed.map(BundleOp::RemovePlugin).collect();
     for (name, (item, BlobRef { digest, size }, version)) in wanted {
         let (summary, signature) = ("Delivered by the hub".to_owned(), signature_of(state, items, item)?);
@@ -205,7 +210,7 @@ fn update_applied_record_ops(state: &State, hub: &str, before: &Bundle, bundle: 
     }
     ops.extend(Change::between(state, before, bundle).map(|change| put_record_op(CHANGE_DOCUMENT_ID, &change)));
     if applied.as_ref() != Some(&head) {
-        ops.push(put_record_op(HEAD_ID, &head));
+        ops.push(put_record_op(APPLIED_BUNDLE_DOCUMENT_ID, &head));
     }
     ops
 }

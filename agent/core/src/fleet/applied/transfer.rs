@@ -74,8 +74,9 @@ pub fn has_blobs_of_former_hub(state: &State) -> bool {
     has_blobs && state.has_left_all_hubs() && !state.is_hub()
 }
 
-/// Returns the commands that delete unused blobs. The `upcoming` blobs, and those of `target` and of the last two
-/// revisions, are kept. If this site used to be a hub, the blobs of its own revisions are kept too.
+/// Returns the commands that delete unused blobs. The commands keep the `upcoming` blobs, the blobs of `target`, and
+/// the blobs of the last two revisions. If this site used to be a hub, the commands also keep the blobs of the
+/// revisions that the site stored while it was a hub.
 pub fn delete_unused_blobs(state: &State, target: &Bundle, upcoming: &[BlobRef]) -> Vec<Vec<DocumentOp>> {
     let mut kept: BTreeSet<_> = state.applied_blobs();
     kept.extend(state.revision_blobs());

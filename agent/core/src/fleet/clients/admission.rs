@@ -1,7 +1,7 @@
 //! Decides whether a client agent may join a site.
 //!
-//! Every device of a fleet may hold the same invitation, so an invitation is never enough to claim a node name that is
-//! or was in use. Only a valid invitation or an admitted device causes a write.
+//! All devices of a fleet may hold the same invitation, so an invitation is never enough to claim a node name that is
+//! or was in use. The hub writes to its state only for a device that has a valid invitation or is already admitted.
 
 use std::collections::BTreeSet;
 
@@ -72,7 +72,8 @@ pub fn decide(state: &State, site: &str, application: &Application, now_ms: Unix
     let hub_ca = state.agent_ca().map(|ca| ca.fingerprint()).unwrap_or_default();
     if let Some(position) = clients.devices.iter().position(|known| known.id == device) {
         let decision = decide_for_known_device(clients, &clients.devices[position], node)?;
-        // An accepted device pins the hub's current CA, and no longer needs a former one.
+        // A device pins the hub's current CA when the device is accepted. Record that CA, to show that the device has
+        // stopped depending on the former CA.
         if decision == Decision::Accept && clients.devices[position].hub_ca != hub_ca {
             clients.devices[position].hub_ca = hub_ca;
             return Ok(Decision::Write(vec![save(site, &record)]));
@@ -80,7 +81,8 @@ pub fn decide(state: &State, site: &str, application: &Application, now_ms: Unix
         return Ok(decision);
     }
     let id = application.invitation.as_ref().ok_or(Rejection::NotInvited)?.id;
-    let found = state.site_invitation(id).filter(|found| application.proves_invitation(found.content.known.secret));
+    let found =
+        state.site_invitation(id).filter(|found| application.has_valid_invitation_mac(found.content.known.secret));
     let found = found.ok_or(Rejection::UnknownInvitation)?;
     check_invitation(&found.content.known, site, now_ms)?;
     check_capacity(clients, node, id, found.content.known.clients)?;
@@ -107,7 +109,8 @@ fn decide_for_known_device(clients: &SiteClients, known: &SiteClient, node: &str
     match known.status {
         ClientStatus::Removed => Err(Rejection::Removed),
         _ if !known.is_named(node) => Err(Rejection::KeyInUse),
-        // The site must revoke the previous device's certificates first. Otherwise it would revoke the new one too.
+        // Accept the device only after the site has revoked the certificates of the node's previous device. Otherwise
+        // the site would also revoke the new device's certificate.
         ClientStatus::Admitted if !clients.revocations.contains_key(&node.to_lowercase()) => Ok(Decision::Accept),
         ClientStatus::Admitted | ClientStatus::Pending => Ok(Decision::Wait),
     }
@@ -123,7 +126,8 @@ fn check_invitation(invitation: &SiteInvitation, site: &str, now_ms: UnixMs) -> 
     if agent_compat::go::matches(&invitation.names, site) { Ok(()) } else { Err(Rejection::SiteNotAllowed) }
 }
 
-/// Checks that there is capacity for another device. A replacement for a node does not count against the invitation.
+/// Checks that there is capacity for another device. A device that replaces an existing node does not count against the
+/// invitation's node limit.
 fn check_capacity(clients: &SiteClients, node: &str, invitation: u64, nodes_max: u32) -> Result<(), Rejection> {
     let current = || clients.devices.iter().filter(|known| known.status != ClientStatus::Removed);
     let invited = current().filter(|known| known.invitation == invitation);

@@ -1,8 +1,9 @@
-//! The messages with which a client agent joins a site. On a site connection, they are [trailers] of pings.
+//! The messages with which a client agent joins a site. Between the site and the hub, they are sent as [trailers] of
+//! pings.
 //!
-//! An application names the certificate of the server that the agent is connected to, and a server relays only the
-//! applications that name its own certificate. This binds the exchange to its TLS connection: another host on the LAN
-//! can neither replay an application nor present the hub's decision as its own.
+//! An application is the agent's request to join. It names the certificate of the server that the agent is connected
+//! to, and a server relays only the applications that name its own certificate. This binds the exchange to the agent's
+//! TLS connection: another host on the LAN can neither replay an application nor present the hub's decision as its own.
 //!
 //! [trailers]: crate::fleet::trailer
 
@@ -73,14 +74,14 @@ pub struct Application {
     pub server: Base64,
     /// 16 random bytes, so that a decision applies to only this application.
     pub nonce: Base64,
-    /// The proof of an invitation. A device that the hub knows needs none.
+    /// The proof that the agent holds an invitation. No proof is needed if the hub already knows the device.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub invitation: Option<InvitationProof>,
     /// The device key's signature of [`Application::signed_bytes`].
     pub signature: Base64,
 }
 
-/// Shows that an agent holds an invitation, without revealing its secret to the site.
+/// Proves that an agent holds an invitation, without revealing the invitation's secret to the site.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct InvitationProof {
@@ -110,8 +111,8 @@ impl Application {
         self.invitation = Some(InvitationProof { id, mac: Base64(mac.as_ref().to_vec()) });
     }
 
-    /// Whether the application proves an invitation whose secret has this digest.
-    pub(super) fn proves_invitation(&self, secret: Digest) -> bool {
+    /// Whether the application has a valid proof for the invitation whose secret has the digest `secret`.
+    pub(super) fn has_valid_invitation_mac(&self, secret: Digest) -> bool {
         let verify = |mac: &[u8]| hmac::verify(&invitation_key(secret), &self.signed_bytes(), mac).is_ok();
         self.invitation.as_ref().is_some_and(|proof| verify(&proof.mac.0))
     }
@@ -133,8 +134,8 @@ impl Application {
         DeviceId::of(&self.key.0)
     }
 
-    /// The bytes that a hub server signs. They state that the application came from a server of the site that it
-    /// names, and whether the device is admitted or pending.
+    /// The bytes that a hub server signs. They state that the application came from a server of the site named in the
+    /// application, and whether the device is admitted or pending.
     pub fn statement(&self, is_admitted: bool) -> Vec<u8> {
         let digest = Digest::of(&self.signed_bytes());
         [b"lictor site client decision".as_slice(), &[u8::from(is_admitted)], digest.as_bytes()].concat()
@@ -151,7 +152,7 @@ pub struct HubSignature {
     pub chain: Vec<Base64>,
 }
 
-/// The trailer of a site's ping that relays an application. A hub of version 0.7 replies without a trailer.
+/// The trailer of the ping with which a site relays an application. A hub of version 0.7 replies without a trailer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct RelayedApplication {
@@ -159,8 +160,9 @@ pub struct RelayedApplication {
     pub client_application: Application,
 }
 
-/// The response to an application. Only a response that makes the agent trust the server is signed, because the
-/// certificate chain is most of the traffic.
+/// The response to an application. The hub signs only the responses that are meant to make the agent trust the server.
+/// Other responses are unsigned to save bandwidth, because a signature's certificate chain accounts for most of the
+/// traffic.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
     /// The device may have a certificate.

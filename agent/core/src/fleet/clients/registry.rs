@@ -14,7 +14,8 @@ use crate::state::State;
 use crate::state::tables::{Collection, DocumentOp, UnixMs};
 use crate::watch::Topic;
 
-/// The maximum number of removed devices that are kept for a site. An older device needs an invitation, like a new one.
+/// The maximum number of removed devices that are recorded for a site. If the record of a removed device is evicted,
+/// the device is treated as new and needs an invitation.
 const REMOVED_DEVICES_MAX: usize = 400;
 
 /// Whether a device may join its site.
@@ -54,7 +55,8 @@ pub struct SiteClient {
     pub invitation: u64,
     /// When the device got its status.
     pub since_ms: UnixMs,
-    /// The fingerprint of the hub's built-in CA at the device's last application, which the device has pinned.
+    /// The fingerprint of the CA that the device has pinned: the hub's built-in CA at the time of the device's last
+    /// application.
     #[serde(rename = "HubCA", default)]
     pub hub_ca: String,
 }
@@ -125,13 +127,13 @@ pub enum ClientChangeError {
 }
 
 impl State {
-    /// The client agents of a site. Topic: [`topic`].
+    /// The client agents of a site. Changes are signaled on [`topic`].
     pub fn site_clients(&self, site: &str) -> SiteClients {
         load_or_new(self, site).content.known
     }
 
     /// The devices that have pinned the hub's CA with this fingerprint, as `NODE.SITE`.
-    pub(crate) fn site_clients_that_pin(&self, fingerprint: &str) -> Vec<String> {
+    pub(crate) fn site_clients_pinning_ca(&self, fingerprint: &str) -> Vec<String> {
         self.site_clients_where(&|device| device.status != ClientStatus::Removed && device.hub_ca == fingerprint)
     }
 
@@ -166,7 +168,7 @@ pub(super) fn save(site: &str, record: &Record<SiteClients>) -> DocumentOp {
     store(&document_id(site), record)
 }
 
-/// Admits a pending device in place of any device that has its node name.
+/// Admits a pending device, and removes any admitted device with the same node name.
 ///
 /// # Errors
 /// No single pending device matches.
@@ -206,8 +208,8 @@ pub fn remove(state: &State, selector: Selector<'_>, now_ms: UnixMs) -> Result<D
     Ok(save(site, &record))
 }
 
-/// Removes all client agents of a site that is being removed, so that they do not join a later site of that name. The
-/// operation also fails the removal if a device is admitted concurrently.
+/// Removes all client agents of a site that is being removed, so that they do not join a later site of that name. If a
+/// device is admitted concurrently, the returned operation fails, and so does the removal of the site.
 pub fn remove_all(state: &State, site: &str, now_ms: UnixMs) -> DocumentOp {
     let mut record = load_or_new(state, site);
     match record.content.known.remove_where(now_ms, |_| true).is_empty() {
@@ -216,7 +218,7 @@ pub fn remove_all(state: &State, site: &str, now_ms: UnixMs) -> DocumentOp {
     }
 }
 
-/// Forgets the revocations that a site has stored.
+/// Deletes the hub's record of the revocations that a site has confirmed as stored.
 pub fn confirm_revocations(state: &State, site: &str, stored: &BTreeMap<String, Revocation>) -> DocumentOp {
     let mut record = load_or_new(state, site);
     record.content.known.revocations.retain(|node, revocation| stored.get(node) != Some(revocation));

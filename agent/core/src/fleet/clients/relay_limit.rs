@@ -1,8 +1,9 @@
-//! Limits the applications that a site's server relays, because any host on the LAN can send one and the uplink may be
-//! metered.
+//! Rate-limits the applications (join requests) that a site's server relays to the hub, because any host on the LAN can
+//! send an application and the uplink may be metered.
 //!
-//! Devices that the hub has not recognized share one budget. A device that the hub has recognized gets its own budget
-//! and returns its share, so a site's client agents can all join at once, and strangers cannot delay a pending device.
+//! Devices that the hub has not recognized share one rate limit. Once the hub recognizes a device, the device gets its
+//! own limit, and the token that its application consumed is returned to the shared token bucket. Thus all client
+//! agents of a site can join at once, and unrecognized devices cannot delay a pending device.
 
 use std::collections::BTreeMap;
 
@@ -10,14 +11,15 @@ use super::application::{Application, DeviceId};
 use crate::Instant;
 use crate::token_bucket::{Rate, TokenBucket};
 
-const ALL_STRANGERS_RATE: Rate = Rate { per_second: 1.0 / 300.0, burst: 30.0 };
+const UNRECOGNIZED_TOTAL_RATE: Rate = Rate { per_second: 1.0 / 300.0, burst: 30.0 };
 
-/// The rate for one node name, which keeps a device with a wrong invitation from using up the shared budget.
-const STRANGER_RATE: Rate = Rate { per_second: 1.0 / 1800.0, burst: 6.0 };
+/// The rate limit for unrecognized devices, per node name. It keeps a device with a wrong invitation from using up the
+/// shared limit.
+const UNRECOGNIZED_PER_NODE_RATE: Rate = Rate { per_second: 1.0 / 1800.0, burst: 6.0 };
 
 const RECOGNIZED_DEVICE_RATE: Rate = Rate { per_second: 1.0 / 300.0, burst: 12.0 };
 
-/// The maximum number of names, and of devices, whose use is remembered.
+/// The maximum number of token buckets for node names, and also the maximum number for recognized devices.
 const ENTRIES_MAX: usize = 1024;
 
 /// The recent applications at one server.
@@ -35,7 +37,8 @@ impl RelayLimit {
             return bucket.try_take(RECOGNIZED_DEVICE_RATE, now);
         }
         let mut bucket = self.strangers.get(&application.node).copied().unwrap_or_default();
-        let is_admitted = bucket.try_take(STRANGER_RATE, now) && self.all_strangers.try_take(ALL_STRANGERS_RATE, now);
+        let is_admitted = bucket.try_take(UNRECOGNIZED_PER_NODE_RATE, now)
+            && self.all_strangers.try_take(UNRECOGNIZED_TOTAL_RATE, now);
         if is_admitted {
             insert_bounded(&mut self.strangers, application.node.clone(), bucket);
         }

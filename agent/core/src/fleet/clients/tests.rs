@@ -20,7 +20,7 @@ use crate::state::tables::DocumentOp;
 const SECRET: [u8; 16] = [7; 16];
 
 /// The ID of the invitation that admits two client agents.
-const IMAGE: u64 = 2;
+const TWO_CLIENT_INVITATION_ID: u64 = 2;
 
 fn new_key() -> EcdsaKeyPair {
     let (algorithm, random) = (&ECDSA_P256_SHA256_ASN1_SIGNING, SystemRandom::new());
@@ -50,7 +50,9 @@ fn hub_with_two_sites() -> State {
     let mut state = hub_state_with_invitation(2);
     connect(&mut state, "shop1", 1, Some(1)).unwrap();
     connect(&mut state, "shop2", 2, Some(1)).unwrap();
-    apply_document_ops(&mut state, |_| vec![SiteInvitation { clients: 2, ..invitation(1) }.create(IMAGE)]);
+    apply_document_ops(&mut state, |_| {
+        vec![SiteInvitation { clients: 2, ..invitation(1) }.create(TWO_CLIENT_INVITATION_ID)]
+    });
     state
 }
 
@@ -58,7 +60,12 @@ fn write(state: &mut State, ops: impl FnOnce(&State) -> Vec<DocumentOp>) {
     apply_document_ops(state, |state| history::with_events(state, ops(state), &Origin::hub(500)));
 }
 
-fn apply(state: &mut State, node: &str, key: &EcdsaKeyPair, invitation: Option<u64>) -> Result<Decision, Rejection> {
+fn submit_application(
+    state: &mut State,
+    node: &str,
+    key: &EcdsaKeyPair,
+    invitation: Option<u64>,
+) -> Result<Decision, Rejection> {
     let application = application(node, key, invitation);
     if let Decision::Write(ops) = decide(state, "shop1", &application, 500)? {
         write(state, |_| ops);
@@ -70,7 +77,7 @@ fn node(node: &str) -> Selector<'_> {
     Selector { site: "shop1", node, fingerprint: "" }
 }
 
-fn confirm(state: &mut State, expected: Revocation) {
+fn assert_and_confirm_revocation(state: &mut State, expected: Revocation) {
     let revocations = state.site_clients("shop1").revocations;
     assert_eq!(revocations, [("till".to_owned(), expected)].into());
     write(state, |state| vec![confirm_revocations(state, "shop1", &revocations)]);
@@ -91,20 +98,23 @@ fn a_new_client_is_admitted_only_within_the_terms_of_a_valid_invitation() {
         (Some(4), Rejection::SiteNotAllowed),
         (Some(5), Rejection::UnknownInvitation),
     ] {
-        assert_eq!(apply(state, "a", &keys[0], invitation), Err(rejection));
+        assert_eq!(submit_application(state, "a", &keys[0], invitation), Err(rejection));
     }
-    assert_eq!(apply(state, "a", &keys[0], Some(IMAGE)), Ok(Decision::Accept));
-    assert_eq!(apply(state, "b", &keys[0], Some(IMAGE)), Err(Rejection::KeyInUse));
-    assert_eq!(apply(state, "b", &keys[1], Some(IMAGE)), Ok(Decision::Accept));
-    assert_eq!(apply(state, "c", &keys[2], Some(IMAGE)), Err(Rejection::Exhausted));
-    write(state, |state| vec![cancel(state, IMAGE).unwrap()]);
-    assert_eq!(apply(state, "a", &keys[0], None), Ok(Decision::Accept));
-    assert_eq!(apply(state, "c", &keys[2], Some(IMAGE)), Err(Rejection::UnknownInvitation));
+    assert_eq!(submit_application(state, "a", &keys[0], Some(TWO_CLIENT_INVITATION_ID)), Ok(Decision::Accept));
+    assert_eq!(submit_application(state, "b", &keys[0], Some(TWO_CLIENT_INVITATION_ID)), Err(Rejection::KeyInUse));
+    assert_eq!(submit_application(state, "b", &keys[1], Some(TWO_CLIENT_INVITATION_ID)), Ok(Decision::Accept));
+    assert_eq!(submit_application(state, "c", &keys[2], Some(TWO_CLIENT_INVITATION_ID)), Err(Rejection::Exhausted));
+    write(state, |state| vec![cancel(state, TWO_CLIENT_INVITATION_ID).unwrap()]);
+    assert_eq!(submit_application(state, "a", &keys[0], None), Ok(Decision::Accept));
+    assert_eq!(
+        submit_application(state, "c", &keys[2], Some(TWO_CLIENT_INVITATION_ID)),
+        Err(Rejection::UnknownInvitation)
+    );
 }
 
 #[test]
-fn an_application_cannot_be_changed_or_used_at_another_site() {
-    let (state, genuine) = (&hub_with_two_sites(), application("till", &new_key(), Some(IMAGE)));
+fn a_client_application_is_rejected_if_it_is_altered_or_sent_to_another_site() {
+    let (state, genuine) = (&hub_with_two_sites(), application("till", &new_key(), Some(TWO_CLIENT_INVITATION_ID)));
     assert_eq!(decide(state, "shop2", &genuine, 500), Err(Rejection::Malformed));
     for changed in [
         Application { site: "shop2".into(), ..genuine.clone() },
@@ -121,66 +131,71 @@ fn an_application_cannot_be_changed_or_used_at_another_site() {
 }
 
 #[test]
-fn an_invitation_with_approval_leaves_a_client_pending() {
+fn a_client_stays_pending_if_its_invitation_requires_approval() {
     let (state, key) = (&mut hub_with_two_sites(), new_key());
     write(state, |_| vec![SiteInvitation { clients: 1, approve: true, ..invitation(1) }.create(3)]);
-    assert_eq!(apply(state, "till", &key, Some(3)), Ok(Decision::Wait));
+    assert_eq!(submit_application(state, "till", &key, Some(3)), Ok(Decision::Wait));
     assert!(matches!(approve(state, node("other"), 0), Err(ClientChangeError::NotPending { .. })));
     write(state, |state| vec![approve(state, node("TILL"), 0).unwrap()]);
-    assert_eq!(apply(state, "till", &key, None), Ok(Decision::Accept));
+    assert_eq!(submit_application(state, "till", &key, None), Ok(Decision::Accept));
 }
 
 #[test]
-fn a_device_with_a_used_name_needs_approval_and_then_displaces_its_predecessor() {
+fn reusing_a_node_name_needs_approval_and_then_removes_the_previous_device() {
     let (state, old, new) = (&mut hub_with_two_sites(), new_key(), [(); PENDING_DEVICES_MAX].map(|()| new_key()));
-    apply(state, "till", &old, Some(IMAGE)).unwrap();
-    apply(state, "other", &new_key(), Some(IMAGE)).unwrap();
-    new.iter().for_each(|key| assert_eq!(apply(state, "Till", key, Some(IMAGE)), Ok(Decision::Wait)));
-    assert_eq!(apply(state, "till", &new_key(), Some(IMAGE)), Err(Rejection::TooManyPending));
+    submit_application(state, "till", &old, Some(TWO_CLIENT_INVITATION_ID)).unwrap();
+    submit_application(state, "other", &new_key(), Some(TWO_CLIENT_INVITATION_ID)).unwrap();
+    new.iter().for_each(|key| {
+        assert_eq!(submit_application(state, "Till", key, Some(TWO_CLIENT_INVITATION_ID)), Ok(Decision::Wait))
+    });
+    assert_eq!(
+        submit_application(state, "till", &new_key(), Some(TWO_CLIENT_INVITATION_ID)),
+        Err(Rejection::TooManyPending)
+    );
     assert!(matches!(approve(state, node("till"), 0), Err(ClientChangeError::Ambiguous { .. })));
 
     let device = application("till", &new[0], None).device();
     write(state, |state| {
         vec![approve(state, Selector { fingerprint: device.fingerprint(), ..node("till") }, 0).unwrap()]
     });
-    assert_eq!(apply(state, "till", &old, Some(IMAGE)), Err(Rejection::Removed));
-    assert_eq!(apply(state, "till", &new[0], None), Ok(Decision::Wait));
-    confirm(state, Revocation::Replaced);
-    assert_eq!(apply(state, "till", &new[0], None), Ok(Decision::Accept));
+    assert_eq!(submit_application(state, "till", &old, Some(TWO_CLIENT_INVITATION_ID)), Err(Rejection::Removed));
+    assert_eq!(submit_application(state, "till", &new[0], None), Ok(Decision::Wait));
+    assert_and_confirm_revocation(state, Revocation::Replaced);
+    assert_eq!(submit_application(state, "till", &new[0], None), Ok(Decision::Accept));
 }
 
 #[test]
-fn a_removed_client_stays_out_and_frees_its_share_of_the_invitation() {
+fn a_removed_client_is_rejected_and_does_not_count_against_the_invitation() {
     let (state, key) = (&mut hub_with_two_sites(), new_key());
-    apply(state, "till", &key, Some(IMAGE)).unwrap();
-    apply(state, "other", &new_key(), Some(IMAGE)).unwrap();
+    submit_application(state, "till", &key, Some(TWO_CLIENT_INVITATION_ID)).unwrap();
+    submit_application(state, "other", &new_key(), Some(TWO_CLIENT_INVITATION_ID)).unwrap();
     write(state, |state| vec![remove(state, node("till"), 0).unwrap()]);
-    confirm(state, Revocation::Removed);
+    assert_and_confirm_revocation(state, Revocation::Removed);
     assert!(matches!(remove(state, node("till"), 0), Err(ClientChangeError::Unknown { .. })));
-    assert_eq!(apply(state, "renamed", &key, Some(IMAGE)), Err(Rejection::Removed));
-    assert_eq!(apply(state, "till", &new_key(), Some(IMAGE)), Ok(Decision::Wait));
+    assert_eq!(submit_application(state, "renamed", &key, Some(TWO_CLIENT_INVITATION_ID)), Err(Rejection::Removed));
+    assert_eq!(submit_application(state, "till", &new_key(), Some(TWO_CLIENT_INVITATION_ID)), Ok(Decision::Wait));
     let events = history::events(state, Filter { site: Some("shop1"), revision: None });
     assert_eq!(events.map(|event| event.kind).collect::<Vec<_>>(), [EventKind::ClientRemoved, EventKind::ClientJoined]);
 }
 
 #[test]
-fn clients_outlast_the_replacement_of_their_site_but_not_its_removal() {
+fn clients_are_kept_when_their_site_is_replaced_but_not_when_it_is_removed() {
     let (state, key) = (&mut hub_with_two_sites(), new_key());
-    apply(state, "till", &key, Some(IMAGE)).unwrap();
+    submit_application(state, "till", &key, Some(TWO_CLIENT_INVITATION_ID)).unwrap();
     connect(state, "shop1", 3, Some(1)).unwrap();
     write(state, |state| vec![registry::approve(state, "shop1", "", true, 0).unwrap()]);
-    assert_eq!(apply(state, "till", &key, None), Ok(Decision::Accept));
+    assert_eq!(submit_application(state, "till", &key, None), Ok(Decision::Accept));
 
     write(state, |state| {
         [registry::remove(state, "shop1", false).unwrap(), vec![remove_all(state, "shop1", 0)]].concat()
     });
     connect(state, "shop1", 4, Some(1)).unwrap();
     write(state, |state| vec![registry::approve(state, "shop1", "", false, 0).unwrap()]);
-    assert_eq!(apply(state, "till", &key, Some(IMAGE)), Err(Rejection::Removed));
+    assert_eq!(submit_application(state, "till", &key, Some(TWO_CLIENT_INVITATION_ID)), Err(Rejection::Removed));
 }
 
 #[test]
-fn strangers_share_a_small_budget_that_recognized_devices_do_not_need() {
+fn unknown_devices_share_one_rate_limit_and_each_known_device_has_a_separate_limit() {
     let (mut limit, template) = (RelayLimit::default(), application("till", &new_key(), None));
     let device =
         |node: String, key: u32| Application { node, key: Base64(key.to_be_bytes().into()), ..template.clone() };

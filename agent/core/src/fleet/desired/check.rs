@@ -182,7 +182,8 @@ fn group_sites_by_assignments(revision: &Revision, sites: &Sites) -> BTreeMap<Ve
             revision.position(Tier::Site, name),
         );
     }
-    // A site that matches a selector also matches every selector that has a subset of that selector's labels.
+    // For each selector, add a hypothetical site that has exactly the selector's labels. That site also matches any
+    // other selector that requires only a subset of those labels.
     for assignment in shared {
         let is_implied = |other: &Assignment| other.sites.iter().all(|(key, is)| assignment.sites.get(key) == Some(is));
         let selection = (0..shared.len()).filter(|position| is_implied(&shared[*position])).collect();
@@ -228,7 +229,7 @@ fn check_bundle_limits(revision: &Revision, selection: &[usize], group: &SiteGro
     let items = revision.merge(selection);
     let mut shared = BundleUsage::of(&items);
     if revision.has_placeholders() {
-        shared.reserve_for_values();
+        shared.reserve_for_expansion();
     }
     if let Err(reason) = shared.check() {
         return vec![Violation::new(selection.last().copied(), format!("{}: {reason}", group.example))];

@@ -17,7 +17,8 @@ pub(super) fn expanded_items_by_key<'a>(revision: &'a Revision, selection: &[usi
 /// One item in one revision: its stored content, if it exists, and its placeholders, if it has any.
 pub(super) type ItemVersion<'a> = (Option<BlobRef>, Option<&'a ExpandedItem>);
 
-/// Whether two versions of an item have the same content at a site. Content that cannot be expanded equals only itself.
+/// Whether two versions of an item have the same content at a site. A version that cannot be expanded matches only a
+/// version with identical unexpanded content.
 pub(super) fn is_same_at_site(versions: [ItemVersion<'_>; 2], site: SiteValues<'_>) -> bool {
     match versions {
         [(old, None), (new, None)] => old == new,
@@ -31,7 +32,7 @@ pub(super) fn is_same_at_site(versions: [ItemVersion<'_>; 2], site: SiteValues<'
     }
 }
 
-/// How two revisions differ for all sites that the same assignments select.
+/// How two revisions differ for a group of sites. All sites of a group are selected by the same assignments.
 enum GroupDifference<'a> {
     /// An item without placeholders differs.
     Always,
@@ -51,8 +52,8 @@ impl<'a> Comparison<'a> {
         Comparison { revisions: [from, to], groups: BTreeMap::new() }
     }
 
-    /// Whether the site's bundle changes. It does not if the site lacks a value for the new revision, because the site
-    /// then keeps what it has.
+    /// Whether the site's bundle changes. Returns `false` if the site lacks a placeholder value that the new revision
+    /// needs, because the site then keeps its current bundle.
     pub fn affects(&mut self, name: &str, labels: &Labels) -> bool {
         let (revisions, site) = (self.revisions, SiteValues { name, labels });
         match revisions.map(|revision| revision.check_values(site).is_ok()) {

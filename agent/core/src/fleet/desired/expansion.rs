@@ -1,6 +1,7 @@
 //! Expands the items of a revision that have [placeholders](super::placeholder) for one site.
 //!
-//! Expanded content is never stored at the hub. It is computed again whenever it is needed, so its size is limited.
+//! The hub never stores expanded content, but recomputes it on every use. The size of expanded content is therefore
+//! limited.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,7 +17,7 @@ use crate::fleet::blob::BlobRef;
 /// The expanded content of a site's items, by digest.
 pub type ExpandedContents = BTreeMap<Digest, Vec<u8>>;
 
-/// Names an item of an assignment whose content has placeholders.
+/// Identifies an item of an assignment. The item's content has placeholders.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", deny_unknown_fields)]
 pub struct ExpandedItem {
@@ -32,7 +33,7 @@ pub struct ExpandedItem {
     assigned_by: Arc<[usize]>,
 }
 
-/// Compares only the fields of the manifest.
+/// Compares only the fields that are stored in the manifest.
 impl PartialEq for ExpandedItem {
     fn eq(&self, other: &ExpandedItem) -> bool {
         (self.kind, &self.name) == (other.kind, &other.name)
@@ -54,7 +55,7 @@ pub enum ExpansionCause {
     /// The values make the item too large.
     #[error("with the site's values, the content exceeds the limit of {max} bytes: shorten it")]
     ItemTooLarge { max: u64 },
-    /// The site's items exceed a limit together.
+    /// The total size or placeholder count of the site's items exceeds a limit.
     #[error(
         "the site's items with placeholders exceed {EXPANDED_BYTES_MAX} bytes or {PLACEHOLDERS_MAX} placeholders in \
          total: move the text that all sites share to other items"
@@ -118,7 +119,8 @@ impl Revision {
         self.assignments.iter().flat_map(|assignment| assignment.items.iter().filter(|item| assignment.expands(item)))
     }
 
-    /// Parses the content of the items that have placeholders. An item that `read` lacks cannot be expanded.
+    /// Parses the content of the items that have placeholders. If `read` returns `None` for an item's content, the item
+    /// cannot be expanded.
     pub fn load_patterns(&mut self, read: impl Fn(&BlobRef) -> Option<Vec<u8>>) {
         let (mut patterns, mut positions) =
             (BTreeMap::new(), BTreeMap::<ItemKind, BTreeMap<String, Vec<usize>>>::new());
@@ -148,8 +150,8 @@ impl Revision {
         }
     }
 
-    /// The items with placeholders that the assignments at the sorted positions `selection` yield together, each with
-    /// the position of its assignment.
+    /// Merges the assignments at the sorted positions in `selection`. Returns the resulting items that have
+    /// placeholders, each with the position of its assignment.
     pub fn expanded_items(&self, selection: &[usize]) -> Vec<(usize, &ExpandedItem)> {
         let mut items = Vec::new();
         for (index, &position) in selection.iter().enumerate() {
@@ -181,7 +183,7 @@ impl Revision {
         items.into_iter().try_for_each(|(position, item)| check(item).map_err(|cause| item.error(position, cause)))
     }
 
-    /// The desired state of one site, and the content that its values yield.
+    /// Returns the desired state of one site, and the content of the items that were expanded with the site's values.
     ///
     /// # Errors
     /// The first item that cannot be expanded.

@@ -9,7 +9,8 @@ use super::*;
 use crate::fleet::Labels;
 use crate::fleet::blob::BlobRef;
 
-/// A block's tier and name, the value of its key `c/k`, and whether it expands that value.
+/// Describes a block: its tier, its name, the value of its key `c/k`, and whether placeholders in that value are
+/// expanded.
 type Block<'a> = (Tier, &'a str, &'a str, bool);
 
 fn revision(blocks: &[Block<'_>]) -> Revision {
@@ -30,7 +31,7 @@ fn revision(blocks: &[Block<'_>]) -> Revision {
     revision
 }
 
-fn expanding(value: &str) -> Revision {
+fn revision_with_expanded_key(value: &str) -> Revision {
     revision(&[(Tier::Ordinary, "all", value, true)])
 }
 
@@ -38,7 +39,7 @@ fn city(name: &str) -> Labels {
     Labels::from([("city".to_owned(), name.to_owned())])
 }
 
-fn key_at(revision: &Revision, name: &str, labels: &Labels) -> Result<BlobRef, ExpansionCause> {
+fn key_blob_for_site(revision: &Revision, name: &str, labels: &Labels) -> Result<BlobRef, ExpansionCause> {
     let (bundle, _) = revision.expanded_bundle(SiteValues { name, labels }).map_err(|error| error.cause)?;
     Ok(bundle.items[&(ItemKind::Key, "c/k".to_owned())])
 }
@@ -46,15 +47,15 @@ fn key_at(revision: &Revision, name: &str, labels: &Labels) -> Result<BlobRef, E
 #[test]
 fn an_overriding_item_does_not_inherit_placeholder_expansion() {
     let revision = revision(&[(Tier::Ordinary, "all", "${label.city}", true), (Tier::Site, "b", "${site}", false)]);
-    assert_eq!(key_at(&revision, "a", &city("Bern")), Ok(BlobRef::of(b"Bern")));
-    assert_eq!(key_at(&revision, "b", &Labels::new()), Ok(BlobRef::of(b"${site}")));
-    assert!(matches!(key_at(&revision, "c", &Labels::new()), Err(ExpansionCause::Value(_))));
+    assert_eq!(key_blob_for_site(&revision, "a", &city("Bern")), Ok(BlobRef::of(b"Bern")));
+    assert_eq!(key_blob_for_site(&revision, "b", &Labels::new()), Ok(BlobRef::of(b"${site}")));
+    assert!(matches!(key_blob_for_site(&revision, "c", &Labels::new()), Err(ExpansionCause::Value(_))));
 }
 
 #[test]
 fn placeholder_expansion_fails_if_the_item_content_is_not_loaded() {
-    let assignments = serde_json::from_slice(&expanding("${site}").manifest()).unwrap();
-    assert_eq!(key_at(&Revision::new(1, assignments), "a", &Labels::new()), Err(ExpansionCause::Unreadable));
+    let assignments = serde_json::from_slice(&revision_with_expanded_key("${site}").manifest()).unwrap();
+    assert_eq!(key_blob_for_site(&Revision::new(1, assignments), "a", &Labels::new()), Err(ExpansionCause::Unreadable));
 }
 
 #[test]
@@ -66,26 +67,29 @@ fn a_manifest_without_placeholders_has_only_the_fields_of_version_0_7() {
 #[test]
 fn size_limits_apply_after_expansion() {
     let max = limits::item_bytes_max(ItemKind::Key);
-    let nearly_full = expanding(&("x".repeat(max as usize - 20) + "${label.city}"));
-    assert_eq!(key_at(&nearly_full, "a", &city(&"x".repeat(20))).map(|blob| blob.size), Ok(max));
-    assert_eq!(key_at(&nearly_full, "a", &city(&"x".repeat(21))), Err(ExpansionCause::ItemTooLarge { max }));
-    assert_eq!(key_at(&expanding(&"${site}".repeat(1001)), "a", &Labels::new()), Err(ExpansionCause::TotalTooLarge));
+    let nearly_full = revision_with_expanded_key(&("x".repeat(max as usize - 20) + "${label.city}"));
+    assert_eq!(key_blob_for_site(&nearly_full, "a", &city(&"x".repeat(20))).map(|blob| blob.size), Ok(max));
+    assert_eq!(key_blob_for_site(&nearly_full, "a", &city(&"x".repeat(21))), Err(ExpansionCause::ItemTooLarge { max }));
+    assert_eq!(
+        key_blob_for_site(&revision_with_expanded_key(&"${site}".repeat(1001)), "a", &Labels::new()),
+        Err(ExpansionCause::TotalTooLarge)
+    );
 }
 
 #[test]
 fn an_assignment_cannot_enable_placeholders_for_an_item_that_it_does_not_contain() {
-    let mut revision = expanding("${site}");
+    let mut revision = revision_with_expanded_key("${site}");
     assert_eq!(check(&revision, &Sites::new()), []);
     revision.assignments[0].expanded[0].name = "c/other".to_owned();
     assert!(check(&revision, &Sites::new())[0].message.contains("must be its own items"));
 }
 
 #[test]
-fn replacing_site_blocks_with_a_placeholder_affects_only_sites_whose_content_changes() {
+fn replacing_site_blocks_with_a_placeholder_affects_a_site_only_if_its_content_changes() {
     let mut sites: Sites = (0..5000).map(|number| (format!("shop-{number}"), city(&number.to_string()))).collect();
     let blocks: Vec<Block> =
         sites.iter().map(|(name, labels)| (Tier::Site, &**name, &*labels["city"], false)).collect();
-    let (old, new) = (revision(&blocks), expanding("${label.city}"));
+    let (old, new) = (revision(&blocks), revision_with_expanded_key("${label.city}"));
     sites.insert("shop-7".to_owned(), city("8"));
     let mut comparison = Comparison::new(&old, &new);
     let affected: Vec<_> = sites.keys().filter(|name| comparison.affects(name, &sites[*name])).collect();
@@ -94,17 +98,17 @@ fn replacing_site_blocks_with_a_placeholder_affects_only_sites_whose_content_cha
 }
 
 #[test]
-fn a_plan_lists_a_change_with_placeholders_once_for_all_sites() {
+fn a_change_with_placeholders_appears_only_once_in_a_plan_for_several_sites() {
     let sites = Sites::from(["a", "b", "c"].map(|name| (name.to_owned(), city("a"))));
-    let plan = Plan::new(&expanding("${site}"), &expanding("${label.city}"), &sites);
+    let plan = Plan::new(&revision_with_expanded_key("${site}"), &revision_with_expanded_key("${label.city}"), &sites);
     assert_eq!(plan.changes.values().map(|sites| (sites.count, &*sites.example)).collect::<Vec<_>>(), [(2, "b")]);
     let literal = revision(&[(Tier::Ordinary, "all", "${site}", false)]);
-    assert_eq!(Plan::new(&literal, &expanding("${site}"), &sites).sites, 3);
+    assert_eq!(Plan::new(&literal, &revision_with_expanded_key("${site}"), &sites).sites, 3);
 }
 
 #[test]
 fn a_revision_does_not_affect_a_site_that_lacks_a_required_label() {
-    let (plain, labeled) = (expanding("${site}"), expanding("${label.city}"));
+    let (plain, labeled) = (revision_with_expanded_key("${site}"), revision_with_expanded_key("${label.city}"));
     assert!(!Comparison::new(&plain, &labeled).affects("a", &Labels::new()));
     assert!(Comparison::new(&labeled, &plain).affects("a", &Labels::new()));
 }

@@ -24,14 +24,15 @@ pub(crate) const BUNDLE_BYTES_MAX: u64 = 8 << 20;
 /// The maximum total size of one site's plugin files.
 pub(crate) const BUNDLE_PLUGIN_BYTES_MAX: u64 = 24 << 20;
 
-/// The maximum total size of one site's items with placeholders, after expansion. The hub builds and hashes this content
-/// for each site.
+/// The maximum total size of one site's items with placeholders, after expansion. The hub builds and hashes this
+/// content for each site.
 pub(super) const EXPANDED_BYTES_MAX: u64 = 512 << 10;
 
 /// The maximum number of placeholders in one site's items.
 pub(super) const PLACEHOLDERS_MAX: usize = 1000;
 
-/// The maximum total size of a revision's distinct content with placeholders, which the hub keeps parsed in memory.
+/// The maximum total size of a revision's content that has placeholders. Identical content counts once. The hub keeps
+/// this content in memory in parsed form.
 pub(super) const PATTERN_BYTES_MAX: u64 = 2 << 20;
 
 /// The maximum number of assignments in a revision, except `site` blocks. Each assignment is matched against every
@@ -174,7 +175,7 @@ impl BundleUsage {
         usage
     }
 
-    /// Accounts for a change of one item. `old` must have been counted.
+    /// Accounts for a change of one item. `old` must already be included in the totals.
     pub(super) fn replace(&mut self, kind: ItemKind, old: Option<&BlobRef>, new: Option<&BlobRef>) {
         let size = |content: Option<&BlobRef>| content.map_or(0, |content| content.size.min(BLOB_BYTES_MAX));
         let bytes = if kind == ItemKind::PluginFile { &mut self.plugin_bytes } else { &mut self.bytes };
@@ -182,8 +183,8 @@ impl BundleUsage {
         self.items = self.items + u64::from(new.is_some()) - u64::from(old.is_some());
     }
 
-    /// Accounts for the most that a site's values can add to its items.
-    pub(super) fn reserve_for_values(&mut self) {
+    /// Adds the maximum size by which placeholder expansion can grow a site's items.
+    pub(super) fn reserve_for_expansion(&mut self) {
         self.bytes += EXPANDED_BYTES_MAX;
     }
 

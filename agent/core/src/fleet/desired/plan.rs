@@ -61,17 +61,17 @@ pub struct Plan {
     pub removes_everything: bool,
 }
 
-/// What sets a site apart from its group, in the old and the new revision.
+/// The data that distinguishes a site from the other sites of its group, for both the old and the new revision.
 struct SiteEffects<'a> {
     site: SiteValues<'a>,
-    /// The effects of its `site` block.
+    /// The items that the site's own `site` block sets or removes.
     own: [ItemOverrides; 2],
     /// The revisions, each with the positions of the assignments that select the site.
     selections: [(&'a Revision, Vec<usize>); 2],
 }
 
 impl Plan {
-    /// Compares the bundles of all sites. Sites that the same shared assignments select are compared together.
+    /// Compares the bundles of all sites. Sites are compared as a group if they match the same shared assignments.
     pub fn new(old: &Revision, new: &Revision, sites: &Sites) -> Plan {
         let mut groups: BTreeMap<[Vec<usize>; 2], Vec<SiteEffects>> = BTreeMap::new();
         for (name, labels) in sites {

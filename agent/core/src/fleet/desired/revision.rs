@@ -43,8 +43,8 @@ pub struct Assignment {
     pub sensitive: Vec<String>,
     /// The items.
     pub items: Vec<Item>,
-    /// The items whose content has placeholders, sorted by type and name. Version 0.7 cannot decode an assignment with
-    /// this field, and so never delivers such content unexpanded.
+    /// The items whose content has placeholders, sorted by type and name. Version 0.7 cannot decode an assignment that
+    /// has this field, so that version never delivers such content unexpanded.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub expanded: Vec<ExpandedItem>,
 }
@@ -69,8 +69,8 @@ impl Assignment {
         if self.tier == Tier::Site { self.name == site } else { selects(&self.sites, site, labels) }
     }
 
-    /// Returns the items that the assignment sets or removes. A plugin file also removes the signature and release of
-    /// an earlier plugin file, which would not match the new file.
+    /// Returns the items that the assignment sets or removes. If the assignment sets a plugin file, it also removes the
+    /// earlier signature and release of the same plugin, because they would not match the new file.
     pub(super) fn item_overrides(&self) -> ItemOverrides {
         let mut effects = ItemOverrides::new();
         let has_plugin = |name: &str| self.items.iter().any(|item| item.kind == ItemKind::Plugin && item.name == name);
@@ -93,8 +93,8 @@ pub struct Revision {
     pub id: RevisionId,
     /// When the revision was stored.
     pub created_ms: UnixMs,
-    /// The assignments, sorted by [`Assignment::sort_key`]. An item of a later assignment replaces an earlier item of the
-    /// same type and name.
+    /// The assignments, sorted by [`Assignment::sort_key`]. An item of a later assignment replaces an earlier item of
+    /// the same type and name.
     pub assignments: Vec<Assignment>,
 }
 
@@ -152,8 +152,8 @@ impl Revision {
         &self.assignments[..self.assignments.partition_point(|assignment| assignment.tier < Tier::Site)]
     }
 
-    /// Returns the positions of the assignments that select a site, as [`Revision::matching_assignment_positions`] does, but omits the
-    /// site's own `site` block.
+    /// Returns the positions of the assignments that select a site, as [`Revision::matching_assignment_positions`]
+    /// does, but omits the site's own `site` block.
     pub(super) fn matching_shared_assignment_positions(&self, site: &str, labels: &Labels) -> Vec<usize> {
         let shared = self.shared_assignments().iter().enumerate();
         shared.filter(|(_, assignment)| assignment.selects(site, labels)).map(|(position, _)| position).collect()
@@ -192,7 +192,8 @@ impl Revision {
 }
 
 impl State {
-    /// Decodes a revision, which can be several megabytes in size. Topic: `documents` of [`Collection::Revision`].
+    /// Decodes a revision, which can be several megabytes in size. Changes are signaled on the `documents` topic of
+    /// [`Collection::Revision`].
     pub fn revision(&self, id: RevisionId) -> Option<Revision> {
         if id == 0 {
             return Some(Revision::default());

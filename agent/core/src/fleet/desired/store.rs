@@ -1,8 +1,9 @@
 //! The hub's store of revisions and their blobs: uploads, retention and the deletion of unused blobs.
 //!
-//! Storing a revision and deleting blobs both increment a *guard* document with a check-and-set. A write that assumes
-//! that a blob exists, or that a blob is unused, therefore fails if the assumption may no longer hold. Chunks are
-//! written only once, so the guard also proves that the chunks of a blob have not changed since they were hashed.
+//! A *guard* document is incremented with a check-and-set whenever a revision is stored or blobs are deleted. Some
+//! writes assume that a blob exists, or that a blob is unused. Such a write checks the guard, and fails if the guard
+//! has changed, because the assumption may have become false. Chunks are written only once, so an unchanged guard also
+//! proves that the chunks of a blob have not changed since they were hashed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,8 +26,8 @@ const RETAINED_BYTES_MAX: u64 = 3 * REVISION_BYTES_MAX;
 /// The storage limit for all blobs. The upload of a revision always fits after unused blobs have been deleted.
 pub const STORE_BYTES_MAX: u64 = RETAINED_BYTES_MAX + REVISION_BYTES_MAX + (8 << 20);
 
-/// An unused blob is kept until this many revisions have been stored after it, because the blob may belong to an upload
-/// in progress.
+/// An unused blob is kept until this many revisions have been stored since the blob was written, because the blob may
+/// belong to an upload in progress.
 const UNUSED_BLOB_GRACE_REVISIONS: usize = 3;
 
 const CAS_GUARD_DOCUMENT_ID: &str = "guard";
@@ -96,7 +97,7 @@ pub fn put_single_chunk_blobs(state: &State, contents: &[Vec<u8>], now_ms: UnixM
 /// Hashes the chunks of a blob and seals it.
 ///
 /// # Errors
-/// As [`blob::seal`].
+/// Returns the errors of [`blob::seal`].
 pub fn seal(state: &State, blob: &BlobRef, now_ms: UnixMs) -> Result<Vec<DocumentOp>, SealError> {
     Ok(vec![
         expect_document_unchanged(state, Collection::Revision, CAS_GUARD_DOCUMENT_ID),
@@ -130,7 +131,7 @@ pub struct Sweep {
 }
 
 impl Sweep {
-    /// Plans the sweep that follows the storing of a revision. The sweep keeps recent uploads. Planning decodes every
+    /// Plans the sweep that runs after a revision is stored. The sweep keeps recent uploads. Planning decodes every
     /// revision.
     pub fn after_new_revision(state: &State) -> Sweep {
         let headers = state.revision_headers();
@@ -162,7 +163,7 @@ impl Sweep {
         headers.sort_by_key(|(_, header)| !is_pinned(header.id));
         let (mut used, mut bytes, mut expired) = (BTreeSet::new(), 0, Vec::new());
         for (age, header) in headers {
-            // A revision in a newer format may use any blob.
+            // Delete nothing if a manifest cannot be decoded, because a revision in a newer format may use any blob.
             let Some(mut own) = blobs_of(state, &header) else { return sweep };
             own.retain(|blob| !used.contains(&blob.digest));
             let with_own = bytes + own.iter().map(blob_storage_bytes).sum::<u64>();
@@ -199,8 +200,8 @@ impl Sweep {
             while self.blobs.last().is_some_and(|digest| blob::delete(state, digest).is_empty()) {
                 self.blobs.pop();
             }
-            // Another upload may seal a blob again between two commands. The sealed blob must not lose chunks
-            // afterward.
+            // Make the deletion conditional on an unchanged seal, because another upload may seal the blob again
+            // between two commands of this sweep. A sealed blob must not lose chunks.
             let delete = |digest: &Digest| {
                 [expect_document_unchanged(state, Collection::Blob, &digest.hex())]
                     .into_iter()

@@ -1,4 +1,4 @@
-//! Bundles, validation, plans and retention, against the replicated state.
+//! Tests of bundles, validation, plans and retention against the replicated state.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -78,7 +78,7 @@ fn assignments_conflict_only_if_they_are_known_to_select_the_same_site() {
 }
 
 #[test]
-fn a_revision_with_invalid_names_or_oversized_files_or_unsorted_assignments_is_rejected() {
+fn a_revision_is_rejected_for_invalid_names_oversized_files_or_unsorted_assignments() {
     let with = |extra: Vec<Item>| {
         let mut own = key_assignment(Tier::Site, "shop", "", "");
         own.items.extend(extra);
@@ -138,7 +138,7 @@ fn any_revision() -> impl Strategy<Value = Revision> {
 
 proptest! {
     #[test]
-    fn a_plan_matches_a_site_by_site_comparison_of_the_bundles(old in any_revision(), new in any_revision()) {
+    fn a_plan_agrees_with_the_bundle_differences_computed_separately_for_each_site(old in any_revision(), new in any_revision()) {
         let sites = [("a", "ring=1"), ("b", "ring=1"), ("c", "ring=1"), ("d", "ring=2")];
         let sites: Sites = sites.into_iter().map(|(name, pairs)| (name.to_owned(), parse_labels(pairs))).collect();
         let (mut expected, mut changed) = (BTreeMap::new(), BTreeSet::new());
@@ -167,8 +167,8 @@ fn write(state: &mut State, ops: Vec<DocumentOp>) -> bool {
     reply == Reply::Bool(true)
 }
 
-/// Uploads the blobs of a revision with one value, and returns the command that stores the revision.
-fn upload(state: &mut State, value: &str) -> Vec<DocumentOp> {
+/// Uploads the blobs of a revision that sets a single key to `value`, and returns the command that stores the revision.
+fn upload_revision_blobs(state: &mut State, value: &str) -> Vec<DocumentOp> {
     let manifest = Revision::new(0, vec![key_assignment(Tier::Ordinary, "all", "", &format!("a={value}"))]).manifest();
     for ops in store::put_single_chunk_blobs(state, &[manifest.clone(), value.into(), Vec::new()], 1) {
         assert!(write(state, ops));
@@ -178,11 +178,11 @@ fn upload(state: &mut State, value: &str) -> Vec<DocumentOp> {
     store::put_revision(state, &RevisionHeader { id, created_ms: 1, base: 0, author, accessor, message, manifest })
 }
 
-/// A hub whose revision N has the value N.
+/// Returns a hub with `revisions` stored revisions. Each revision sets a single key to the revision's number.
 fn hub_with_revisions(revisions: usize) -> State {
     let mut state = State::default();
     for number in 1..=revisions {
-        let ops = upload(&mut state, &number.to_string());
+        let ops = upload_revision_blobs(&mut state, &number.to_string());
         assert!(write(&mut state, ops));
     }
     state
@@ -211,7 +211,7 @@ fn has_blob_with_content(state: &State, value: &str) -> bool {
 fn old_revisions_and_their_blobs_are_deleted_unless_they_are_pinned() {
     let mut state = hub_with_revisions(REVISIONS_MAX + 40);
     make_stable(&mut state, 2);
-    upload(&mut state, "in progress");
+    upload_revision_blobs(&mut state, "in progress");
     let sweep = Sweep::after_new_revision(&state);
     run_sweep_to_completion(&mut state, sweep);
     let ids: Vec<_> = state.revision_headers().iter().map(|header| header.id).collect();
@@ -227,7 +227,7 @@ fn old_revisions_and_their_blobs_are_deleted_unless_they_are_pinned() {
 }
 
 #[test]
-fn a_sweep_does_not_delete_a_revision_that_a_concurrent_rollout_pins() {
+fn a_sweep_does_not_delete_a_revision_that_is_pinned_concurrently() {
     let mut state = hub_with_revisions(REVISIONS_MAX + 1);
     let mut sweep = Sweep::after_new_revision(&state);
     let ops = sweep.next_command_ops(&state);
@@ -238,9 +238,9 @@ fn a_sweep_does_not_delete_a_revision_that_a_concurrent_rollout_pins() {
 }
 
 #[test]
-fn storing_a_revision_conflicts_with_a_concurrent_sweep_of_its_blobs() {
+fn a_revision_write_and_a_concurrent_deletion_of_its_blobs_cannot_both_succeed() {
     let mut state = hub_with_revisions(1);
-    let revision = upload(&mut state, "new");
+    let revision = upload_revision_blobs(&mut state, "new");
     let mut sweep = Sweep::for_full_store(&state, &BTreeSet::new());
     let deletion = sweep.next_command_ops(&state);
 

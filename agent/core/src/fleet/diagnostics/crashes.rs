@@ -1,7 +1,9 @@
-//! The format of the file that keeps the reasons and the last log lines of crashes, and the choice of crashes to keep.
+//! Defines the format of the crash file, and which crashes the file retains. The file stores the reason and the last
+//! log lines of each crash.
 //!
-//! The file has slots of a fixed size. The first describes the running process, and is blank after an orderly stop. The
-//! others hold earlier crashes. A slot is one line of JSON followed by log lines, so a torn slot loses only a part.
+//! The file has slots of a fixed size. The first slot describes the running process, and is blank after an orderly
+//! stop. The other slots hold earlier crashes. A slot is one line of JSON followed by log lines, so a torn write loses
+//! only a part of the slot.
 
 use serde::{Deserialize, Serialize};
 
@@ -16,13 +18,13 @@ pub const FILE_BYTES: usize = (1 + CRASHES_MAX) * SLOT_BYTES;
 
 const CRASHES_MAX: usize = 3;
 
-/// A crash that follows another within this time belongs to the same series.
-const SERIES_GAP_MS: u64 = 3_600_000;
+/// Two consecutive crashes belong to the same series if at most this much time separates them.
+const CRASH_SERIES_GAP_MAX_MS: u64 = 3_600_000;
 
-const KILLED: &str = "the agent was killed, for example by a watchdog or for lack of memory";
-const HOST_STOPPED: &str = "the agent did not stop in an orderly way: the host lost power or was reset";
+const KILLED_REASON: &str = "the agent was killed, for example by a watchdog or for lack of memory";
+const HOST_STOPPED_REASON: &str = "the agent did not stop in an orderly way: the host lost power or was reset";
 
-/// A time by both clocks of a host.
+/// A point in time, as measured by both the uptime and the wall clock of a host.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostTime {
     /// The kernel's random ID of the boot.
@@ -34,7 +36,8 @@ pub struct HostTime {
 }
 
 impl HostTime {
-    /// Only an earlier boot needs the wall clock, and that boot is at least as old as the current one.
+    /// Returns the time elapsed from `self` to `now`. The wall clock is used only if `self` is from an earlier boot. In
+    /// that case, the result is at least the current uptime.
     fn age_ms(&self, now: &HostTime) -> u64 {
         match self.boot == now.boot {
             true => now.uptime_ms.saturating_sub(self.uptime_ms),
@@ -47,7 +50,7 @@ impl HostTime {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ProcessRecord {
-    /// The start of the process. For a crash, the start of the next process.
+    /// When the process started. In the record of a crash, this field instead holds the start time of the next process.
     at: HostTime,
     version: String,
     reason: String,
@@ -90,12 +93,12 @@ impl ProcessRecord {
     }
 }
 
-/// The crashes that a node remembers: the first and the latest of a series, and one more.
+/// The crashes that a node retains: the first and the latest crash of a series, and one more crash.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CrashHistory {
     /// Oldest first.
     crashes: Vec<ProcessRecord>,
-    /// Whether the last crash is that of the previous process.
+    /// Whether the last entry of `crashes` describes the process that ran directly before this one.
     includes_previous_process: bool,
 }
 
@@ -108,28 +111,29 @@ impl CrashHistory {
         let mut history = CrashHistory { crashes, includes_previous_process: false };
         if let Some(mut previous) = previous {
             if previous.reason.is_empty() {
-                previous.reason = (if previous.at.boot == now.boot { KILLED } else { HOST_STOPPED }).to_owned();
+                previous.reason =
+                    (if previous.at.boot == now.boot { KILLED_REASON } else { HOST_STOPPED_REASON }).to_owned();
             }
             history.add(previous, now);
         }
         history
     }
 
-    /// Adds a supervisor's account of the previous process, such as "was killed by signal 9".
-    pub fn explain_previous_exit(&mut self, exit: &str, now: &HostTime) {
+    /// Records how the previous process ended according to its supervisor, such as "was killed by signal 9".
+    pub fn record_previous_exit(&mut self, exit: &str, now: &HostTime) {
         if !self.includes_previous_process {
-            // The process ended before it could open the file.
-            self.add(ProcessRecord { reason: KILLED.to_owned(), ..ProcessRecord::default() }, now);
+            // The previous process ended before it could open the crash file, so add a record for it.
+            self.add(ProcessRecord { reason: KILLED_REASON.to_owned(), ..ProcessRecord::default() }, now);
         }
         if let Some(crash) = self.crashes.last_mut() {
             crash.reason = printable_line(&match crash.reason.as_str() {
-                KILLED => format!("the agent {exit}"),
+                KILLED_REASON => format!("the agent {exit}"),
                 known => format!("{known}; the process {exit}"),
             });
         }
     }
 
-    /// Encodes the slots that follow the first.
+    /// Encodes the slots that hold earlier crashes, that is, every slot except the first.
     pub fn encode(&self) -> Vec<u8> {
         let mut slots: Vec<u8> = self.crashes.iter().flat_map(ProcessRecord::encode).collect();
         slots.resize(CRASHES_MAX * SLOT_BYTES, b'\n');
@@ -149,7 +153,7 @@ impl CrashHistory {
     }
 
     fn add(&mut self, mut crash: ProcessRecord, now: &HostTime) {
-        if self.crashes.last().is_some_and(|last| last.at.age_ms(now) > SERIES_GAP_MS) {
+        if self.crashes.last().is_some_and(|last| last.at.age_ms(now) > CRASH_SERIES_GAP_MAX_MS) {
             self.crashes.drain(..self.crashes.len() - 1);
         }
         if self.crashes.len() == CRASHES_MAX

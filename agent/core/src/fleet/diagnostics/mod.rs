@@ -43,7 +43,7 @@ pub struct Query {
     pub id: u64,
     /// The requested diagnostics.
     pub subject: Subject,
-    /// The caller's permissions. Every rule set must allow an access.
+    /// The caller's permissions. An access is allowed only if every rule set allows it.
     pub limits: Vec<RuleSet>,
     /// The node's share of [`RESPONSE_BYTES_MAX`].
     pub bytes_max: usize,
@@ -81,13 +81,14 @@ pub struct NodeDiagnostics {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Crash {
-    /// The time since the start that followed the crash. A killed process cannot record the time of its end.
+    /// The time since the agent restarted after the crash. The age is measured from the restart because a killed
+    /// process cannot record when it ended.
     pub age_ms: u64,
     /// The version of lictor that crashed; empty if it is unknown.
     pub version: String,
     /// How the process ended.
     pub reason: String,
-    /// The number of crashes between the previous listed crash and this one.
+    /// The number of unlisted crashes between the previous listed crash and this one.
     pub omitted: u32,
     /// The last log lines of the process, oldest first.
     pub lines: Vec<String>,
@@ -116,7 +117,8 @@ impl NodeDiagnostics {
     }
 }
 
-/// Removes items from the front until they make up for `excess_bytes` of JSON.
+/// Removes items from the front until their total JSON size reaches `excess_bytes`, and subtracts that size from
+/// `excess_bytes`.
 fn remove_first<T: Serialize>(items: &mut Vec<T>, excess_bytes: &mut usize) {
     items.retain(|item| {
         if *excess_bytes == 0 {

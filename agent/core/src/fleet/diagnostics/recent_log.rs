@@ -1,7 +1,9 @@
-//! The bounded buffer of an agent's recent log lines, and the decision when to save its end for a crash.
+//! The bounded buffer of an agent's recent log lines. It also decides when to save the newest lines in case the agent
+//! crashes.
 //!
-//! Both limits apply to each statement in the source code, so a statement that floods the log neither evicts the lines
-//! of the others, nor keeps them from being saved, nor wears out flash storage.
+//! Buffer space and the rate of saves are limited separately for each log statement in the source code. A statement
+//! that floods the log therefore cannot evict the lines of other statements, prevent those lines from being saved, or
+//! wear out flash storage.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -12,13 +14,14 @@ use crate::token_bucket::{Rate, TokenBucket};
 /// The size limit of the buffer, in bytes.
 pub(super) const BYTES_MAX: usize = 128 << 10;
 
-/// In a full buffer, an origin with more bytes than this replaces its own lines.
+/// When the buffer is full, lines are evicted first from an origin that holds more than this many bytes.
 const ORIGIN_BYTES_MAX: usize = BYTES_MAX / 4;
 
 /// The approximate memory that a line needs in addition to its text, in bytes.
 const LINE_OVERHEAD_BYTES: usize = 64;
 
-/// How often the lines of one statement cause a write: 10 times at once, and then every 15 minutes.
+/// The rate at which the lines of one log statement can trigger a save: a burst of 10 saves, and then one save every 15
+/// minutes.
 const SAVE_RATE: Rate = Rate { per_second: 1.0 / 900.0, burst: 10.0 };
 
 /// The origin of a log line.
@@ -35,7 +38,7 @@ pub enum LineOrigin {
 pub struct RecentLog {
     lines: VecDeque<Line>,
     bytes: usize,
-    origins: BTreeMap<LineOrigin, OriginUse>,
+    origins: BTreeMap<LineOrigin, OriginUsage>,
     /// The time of the newest line that was evicted.
     evicted: Option<Instant>,
 }
@@ -48,7 +51,7 @@ struct Line {
 }
 
 #[derive(Debug, Default)]
-struct OriginUse {
+struct OriginUsage {
     bytes: usize,
     saves: TokenBucket,
 }

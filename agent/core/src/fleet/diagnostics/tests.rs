@@ -15,7 +15,7 @@ fn host_time(boot: &str, uptime_seconds: u64) -> HostTime {
     HostTime { boot: boot.to_owned(), uptime_ms: uptime_seconds * 1000, wall_ms: 0 }
 }
 
-/// The file that a process of the boot `a` leaves if it does not stop in an orderly way.
+/// Returns the crash file that a process leaves if it does not stop in an orderly way. The process has the boot ID `a`.
 fn file_after_crash(history: &CrashHistory, failure: &str, lines: Vec<String>) -> Vec<u8> {
     [ProcessRecord::running(host_time("a", 0), "1.2.3", failure, lines).encode(), history.encode()].concat()
 }
@@ -26,7 +26,7 @@ fn reasons(history: &CrashHistory) -> Vec<(String, u32)> {
 }
 
 #[test]
-fn lines_are_selected_by_age_and_are_bounded_and_printable() {
+fn log_lines_are_filtered_by_age_truncated_and_stripped_of_control_characters() {
     let mut log = RecentLog::default();
     log.push(LineOrigin::Statement(1), "old\n", at(0));
     log.push(LineOrigin::Statement(1), "a\x1b[2J\nb\n", at(50));
@@ -36,7 +36,7 @@ fn lines_are_selected_by_age_and_are_bounded_and_printable() {
 }
 
 #[test]
-fn a_flood_evicts_only_its_own_lines_and_causes_few_writes() {
+fn a_log_flood_does_not_evict_other_lines_or_cause_many_writes() {
     for (flood, saves_max) in [(LineOrigin::Statement(2), 110), (LineOrigin::Verbose, 0)] {
         let mut log = RecentLog::default();
         log.push(LineOrigin::Statement(1), "rare", at(0));
@@ -51,7 +51,7 @@ fn a_flood_evicts_only_its_own_lines_and_causes_few_writes() {
 }
 
 #[test]
-fn a_killed_process_leaves_its_newest_lines() {
+fn the_newest_log_lines_of_a_killed_process_are_recovered() {
     let lines: Vec<String> = (0..2000).map(|number| format!("line {number}")).collect();
     let file = file_after_crash(&CrashHistory::default(), "", lines.clone());
     assert_eq!(file.len(), FILE_BYTES);
@@ -77,7 +77,7 @@ fn a_power_cut_is_recognized_even_in_a_torn_file() {
 }
 
 #[test]
-fn a_crash_loop_keeps_its_first_reason() {
+fn the_first_crash_reason_is_retained_during_a_crash_loop() {
     let mut history = CrashHistory::default();
     let mut crash = |failure: &str, seconds| {
         history = CrashHistory::recover(&file_after_crash(&history, failure, Vec::new()), &host_time("a", seconds));
@@ -103,13 +103,13 @@ fn a_supervisor_explains_how_the_previous_process_ended() {
         (killed("the agent panicked"), "the agent panicked; the process was killed by signal 6"),
     ] {
         let mut history = CrashHistory::recover(&file, &now);
-        history.explain_previous_exit("was killed by signal 6", &now);
+        history.record_previous_exit("was killed by signal 6", &now);
         assert_eq!(reasons(&history), [(expected.to_owned(), 0)]);
     }
 }
 
 #[test]
-fn shrinking_keeps_the_crashes_and_the_newest_lines() {
+fn truncated_diagnostics_retain_the_crashes_and_the_newest_log_lines() {
     let lines: Vec<String> = (0..1000).map(|number| format!("\"line\" {number}")).collect();
     let crashes = vec![Crash { lines: lines[..10].to_vec(), ..Crash::default() }];
     let mut node = NodeDiagnostics { lines: lines.clone(), crashes: crashes.clone(), ..NodeDiagnostics::default() };

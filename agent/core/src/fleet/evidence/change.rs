@@ -1,4 +1,5 @@
-//! The nodes that a change of a site's bundle affects. The site stores the result together with the new bundle.
+//! Determines which nodes are affected when a site's bundle changes. The site stores the result together with the new
+//! bundle.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +19,8 @@ pub(in crate::fleet) const CHANGE_DOCUMENT_ID: &str = "change";
 /// The maximum total size of the text in each list of a [`Change`]. Further entries are dropped.
 const LIST_BYTES_MAX: usize = 16 << 10;
 
-/// The node selectors that a site's applied revision affects, compared with the revision that the site ran before.
+/// Describes which nodes are affected by a site's change from its previous revision to its applied revision. Nodes are
+/// identified by selectors.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(in crate::fleet) struct Change {
@@ -29,7 +31,8 @@ pub(in crate::fleet) struct Change {
     pub(super) definitions: BTreeSet<(ItemKind, String, Labels)>,
     /// The selectors of the definitions that may depend on a changed key or policy without naming it.
     pub(super) possibly_affected: BTreeSet<Labels>,
-    /// Whether a policy changed, or a key that no template names. A program on any node may depend on such an item.
+    /// Whether the change includes a policy, or a key that no template names. A program on any node may depend on such
+    /// an item.
     pub(super) has_unknown_readers: bool,
     /// Whether a release changed, which affects every node.
     pub(super) has_release: bool,
@@ -45,8 +48,8 @@ impl Change {
         (revision > 0 && change.revision == revision).then_some((change, document.modify_index))
     }
 
-    /// Returns the record to store when `after` replaces `before`, or `None` if the bundles are equal. A change within
-    /// one revision, which new labels can cause, extends the record of that revision.
+    /// Returns the record to store when `after` replaces `before`, or `None` if the bundles are equal. New labels can
+    /// change the bundle without a new revision. Such a change extends the existing record of that revision.
     pub(in crate::fleet) fn between(state: &State, before: &Bundle, after: &Bundle) -> Option<Change> {
         if before == after {
             return None;
@@ -68,7 +71,7 @@ impl Change {
             change.has_release = true;
             change.affected.insert(Labels::new());
         }
-        change.add_readers(&definitions, &changed);
+        change.add_dependent_definitions(&definitions, &changed);
         truncate_list(&mut change.affected, selector_bytes);
         truncate_list(&mut change.possibly_affected, selector_bytes);
         truncate_list(&mut change.definitions, |(_, name, selector)| name.len() + selector_bytes(selector));
@@ -81,7 +84,7 @@ impl Change {
     }
 
     /// Adds the definitions that depend on the changed keys and policies.
-    fn add_readers(&mut self, definitions: &[(&ItemName, Definition)], changed: &BTreeSet<&ItemName>) {
+    fn add_dependent_definitions(&mut self, definitions: &[(&ItemName, Definition)], changed: &BTreeSet<&ItemName>) {
         let keys = || changed.iter().copied().filter(|(kind, _)| matches!(kind, ItemKind::Key | ItemKind::Prefix));
         let mut unnamed: BTreeSet<&ItemName> = keys().collect();
         let has_changed_keys = !unnamed.is_empty();
@@ -90,8 +93,8 @@ impl Change {
         {
             let reads = KeyReads::of_template(&template.body);
             let is_read = |(kind, name): &ItemName| match kind {
-                ItemKind::Prefix => reads.names_key_below(name),
-                _ => reads.names_key(name),
+                ItemKind::Prefix => reads.overlaps_prefix(name),
+                _ => reads.references_key(name),
             };
             unnamed.retain(|key| !is_read(key));
             if keys().any(is_read) {
@@ -102,7 +105,9 @@ impl Change {
         }
         let has_changed_policy = changed.iter().any(|(kind, _)| *kind == ItemKind::Policy);
         self.has_unknown_readers |= has_changed_policy || !unnamed.is_empty();
-        // The services and checks show whether the programs that read such keys still work.
+        // Any definition may depend on a changed policy. A changed key that no template names may be read directly by a
+        // program. Services and checks count as possibly affected by such a key, because their health shows whether
+        // those programs still work.
         let may_depend = |kind: ItemKind| {
             has_changed_policy || !unnamed.is_empty() && matches!(kind, ItemKind::Service | ItemKind::Check)
         };
@@ -111,7 +116,8 @@ impl Change {
     }
 }
 
-/// Decodes the wanted definitions of a bundle. A definition that cannot be decoded selects all nodes.
+/// Decodes the definitions of a bundle that `is_wanted` selects. A definition that cannot be decoded is assumed to
+/// select all nodes.
 fn decode_definitions<'a>(
     state: &State,
     bundle: &'a Bundle,
@@ -133,18 +139,18 @@ fn uses_changed_plugin((kind, name): &ItemName, definition: &Definition, changed
         let names = [plugin.to_owned(), store_name(plugin)];
         kinds.iter().any(|kind| names.iter().any(|name| changed.contains(&(*kind, name.clone()))))
     };
-    if *kind == ItemKind::Plugin { is_changed(name) } else { names_plugin(&definition.body, &is_changed) }
+    if *kind == ItemKind::Plugin { is_changed(name) } else { references_plugin(&definition.body, &is_changed) }
 }
 
-/// Whether a block, or a block nested in it, names a wanted plugin.
-fn names_plugin(body: &Value, is_wanted: &dyn Fn(&str) -> bool) -> bool {
+/// Whether a block, or a block nested in it, names a plugin for which `is_wanted` returns `true`.
+fn references_plugin(body: &Value, is_wanted: &dyn Fn(&str) -> bool) -> bool {
     match body {
-        Value::Array(blocks) => blocks.iter().any(|block| names_plugin(block, is_wanted)),
+        Value::Array(blocks) => blocks.iter().any(|block| references_plugin(block, is_wanted)),
         Value::Object(fields) => fields.iter().any(|(field, value)| match value {
             Value::String(name) => {
                 ["plugin", "renderer"].iter().any(|known| field.eq_ignore_ascii_case(known)) && is_wanted(name)
             }
-            nested => names_plugin(nested, is_wanted),
+            nested => references_plugin(nested, is_wanted),
         }),
         _ => false,
     }

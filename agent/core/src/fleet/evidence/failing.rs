@@ -1,5 +1,5 @@
-//! Finds a changed definition that works on none of its nodes. If it did not work before the change either, the site
-//! cannot show whether the revision would break it elsewhere.
+//! Finds a changed definition that works on none of its nodes. If the definition did not work before the change either,
+//! this site cannot show whether the revision would break the definition at other sites.
 
 use std::collections::BTreeSet;
 
@@ -15,12 +15,14 @@ impl Evidence {
         let (change, _) = self.change.as_ref()?;
         change.definitions.iter().find_map(|(kind, name, selector)| {
             let nodes = self.nodes.iter().filter(|node| node.is_running() && node.matches(selector));
-            first_if_all(nodes.map(|node| NodeFaults { state, node: &node.name, problems }.of_definition(*kind, name)))
+            first_if_all_some(
+                nodes.map(|node| NodeFaults { state, node: &node.name, problems }.definition_problem(*kind, name)),
+            )
         })
     }
 }
 
-/// Looks up the problems of one node, without its notices.
+/// Looks up the problems of one node, ignoring those that are only notices.
 struct NodeFaults<'a, 'b> {
     state: &'b State,
     node: &'b str,
@@ -32,14 +34,16 @@ impl<'a> NodeFaults<'a, '_> {
         self.problems.iter().find(|problem| problem.node == self.node && !problem.is_notice() && is_wanted(problem))
     }
 
-    /// A bad file shows in the services that use it, so a template also fails if all checked services of the node do.
-    fn of_definition(&self, kind: ItemKind, name: &str) -> Option<&'a Problem> {
+    /// Returns a problem that shows that the definition fails on this node. A template also counts as failing if every
+    /// health-checked service on the node fails, because a bad rendered file causes failures in the services that use
+    /// it.
+    fn definition_problem(&self, kind: ItemKind, name: &str) -> Option<&'a Problem> {
         let named = |kind: ProblemKind| self.find(|problem| problem.kind == kind && problem.name == name);
         named(ProblemKind::Definition).or_else(|| match kind {
             ItemKind::Service => self.of_service(name),
             ItemKind::Check => named(ProblemKind::Check),
             ItemKind::Plugin => named(ProblemKind::Plugin),
-            ItemKind::Template => named(ProblemKind::Template).or_else(|| self.of_all_checked_services()),
+            ItemKind::Template => named(ProblemKind::Template).or_else(|| self.problem_if_all_services_fail()),
             _ => None,
         })
     }
@@ -50,15 +54,15 @@ impl<'a> NodeFaults<'a, '_> {
         self.find(|problem| problem.kind == ProblemKind::Check && is_of_service(&problem.name))
     }
 
-    fn of_all_checked_services(&self) -> Option<&'a Problem> {
+    fn problem_if_all_services_fail(&self) -> Option<&'a Problem> {
         let folded = fold_case(self.node);
         let ids: BTreeSet<&str> = self.state.checks_of(&folded).map(|check| check.service_id.as_str()).collect();
-        first_if_all(ids.into_iter().filter(|id| !id.is_empty()).map(|id| self.of_service(id)))
+        first_if_all_some(ids.into_iter().filter(|id| !id.is_empty()).map(|id| self.of_service(id)))
     }
 }
 
-/// Returns the first problem, unless one of the entries has none.
-fn first_if_all<'a>(mut problems: impl Iterator<Item = Option<&'a Problem>>) -> Option<&'a Problem> {
+/// Returns the first problem if all entries are `Some`, and `None` otherwise.
+fn first_if_all_some<'a>(mut problems: impl Iterator<Item = Option<&'a Problem>>) -> Option<&'a Problem> {
     let first = problems.next()??;
     problems.all(|problem| problem.is_some()).then_some(first)
 }

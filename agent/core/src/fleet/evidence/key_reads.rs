@@ -53,23 +53,24 @@ impl KeyReads {
     }
 
     /// Whether the template names this key, or a prefix of it.
-    pub fn names_key(&self, key: &str) -> bool {
+    pub fn references_key(&self, key: &str) -> bool {
         self.keys.iter().any(|named| named == key) || self.prefixes.iter().any(|prefix| key.starts_with(prefix))
     }
 
     /// Whether the template names a key or prefix that overlaps with `prefix`.
-    pub fn names_key_below(&self, prefix: &str) -> bool {
-        self.names_key(prefix) || self.keys.iter().chain(&self.prefixes).any(|named| named.starts_with(prefix))
+    pub fn overlaps_prefix(&self, prefix: &str) -> bool {
+        self.references_key(prefix) || self.keys.iter().chain(&self.prefixes).any(|named| named.starts_with(prefix))
     }
 }
 
 /// Whether the template with this block body may read any key.
 pub fn may_read_keys(body: &Value) -> bool {
     let reads = KeyReads::of_template(body);
-    reads.has_computed_keys || reads.names_key_below("")
+    reads.has_computed_keys || reads.overlaps_prefix("")
 }
 
-/// Returns the path in a string literal without escapes, minus a leading slash and a datacenter.
+/// Returns the path in a string literal, without a leading slash or an `@datacenter` suffix. Returns `None` if the
+/// token is not a string literal, or contains an escape sequence.
 fn literal_path(token: &str) -> Option<&str> {
     let text = token.strip_prefix(['"', '`'])?.strip_suffix(['"', '`']).filter(|text| !text.contains('\\'))?;
     Some(text.split_once('@').map_or(text, |(path, _)| path).trim_start_matches('/'))
@@ -82,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_keys_that_a_template_reads_are_detected_from_its_string_arguments() {
+    fn key_names_are_extracted_from_the_string_arguments_in_a_template() {
         for (contents, is_named, has_computed_keys) in [
             (r#"{{ key "config/port" }}"#, true, false),
             ("{{- keyOrDefault `/config/port@shop` `80` -}}", true, false),
@@ -94,7 +95,7 @@ mod tests {
             ("", false, true),
         ] {
             let reads = KeyReads::of_template(&json!({ "contents": contents }));
-            let found = (reads.names_key("config/port"), reads.has_computed_keys);
+            let found = (reads.references_key("config/port"), reads.has_computed_keys);
             assert_eq!(found, (is_named, has_computed_keys), "{contents}");
         }
     }
@@ -103,6 +104,6 @@ mod tests {
     fn a_template_is_scanned_with_its_own_delimiters() {
         let body = json!({ "contents": "[[ key `a/b` ]] key `c`", "left_delimiter": "[[", "right_delimiter": "]]" });
         let reads = KeyReads::of_template(&body);
-        assert_eq!((reads.names_key_below("a/"), reads.names_key("c")), (true, false));
+        assert_eq!((reads.overlaps_prefix("a/"), reads.references_key("c")), (true, false));
     }
 }

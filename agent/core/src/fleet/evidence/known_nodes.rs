@@ -1,4 +1,5 @@
-//! Remembers the nodes of a site. A node that shuts down leaves the catalog, and its metadata would be lost.
+//! Stores a record of each node of a site, because a node that shuts down leaves the catalog, and its metadata would
+//! otherwise be lost.
 
 use std::collections::BTreeMap;
 
@@ -17,13 +18,15 @@ const AGENT_META_KEY: &str = "consul-network-segment";
 /// How long a node is remembered after it has left the catalog.
 const RETENTION_MS: u64 = 30 * 24 * 60 * 60 * 1000;
 
-/// The maximum number of remembered nodes that have left the catalog. Those that left first are forgotten first.
+/// The maximum number of records for nodes that have left the catalog. The nodes that left first are evicted first.
 const DEPARTED_NODES_MAX: usize = 256;
 
-/// The start of 2020. A clock that shows an earlier time has not been set, and must not date a departure.
+/// The start of 2020. A clock that shows an earlier time has not been set, so it must not be used to record when a node
+/// left.
 const PLAUSIBLE_TIME_MIN_MS: UnixMs = 1_577_836_800_000;
 
-/// The maximum number of operations in one write. This many nodes with the largest metadata fit into a command.
+/// The maximum number of operations in one write. This many node records fit into one command, even with metadata of
+/// the maximum size.
 const OPS_PER_WRITE: usize = 8;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

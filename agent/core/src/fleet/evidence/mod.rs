@@ -1,7 +1,9 @@
-//! Whether a site has tested its applied revision, and which of its failed nodes that revision may have harmed.
+//! Determines whether a site has tested its applied revision, and which of its node failures that revision may have
+//! caused.
 //!
-//! A site whose tills are switched off reports no problem, whatever the revision does to a till. The site's leader
-//! therefore compares the nodes that the revision changed with the nodes that are running, and reports the result.
+//! A site reports no problem for nodes that are switched off, such as a shop's tills at night, even if the revision
+//! would break them. The site's leader therefore compares the nodes that the revision changed with the nodes that are
+//! running, and reports the result.
 //!
 //! ```text
 //! change.rs       the node selectors that the applied revision affects
@@ -44,7 +46,8 @@ const DEPARTED_NODES_BYTES_MAX: usize = 160;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Untested {
-    /// An affected selector that matches no running node, such as `role=till`. Empty selects all nodes.
+    /// A selector that the revision affects and that matches no running node, such as `role=till`. An empty selector
+    /// selects all nodes.
     pub selector: String,
     /// Whether the site has matching nodes that are absent. Otherwise, the site knows no matching node.
     pub are_nodes_absent: bool,
@@ -59,7 +62,8 @@ pub struct FailedNodes {
     /// The nodes that failed after the revision arrived, and that run a definition which the revision affects.
     #[serde(skip_serializing_if = "is_default")]
     pub affected: u32,
-    /// The other nodes that failed after the revision arrived, if they may read a key or use a policy that it changed.
+    /// The other nodes that failed after the revision arrived, and that may depend on a key or policy that the revision
+    /// changed.
     #[serde(skip_serializing_if = "is_default")]
     pub possibly_affected: u32,
 }
@@ -97,7 +101,8 @@ impl SiteNode {
         self.presence == Presence::Running
     }
 
-    /// Returns a value that is equal for nodes such as `till-1` and `till-2`, which usually run the same definitions.
+    /// Returns a key for grouping similar nodes. For example, `till-1` and `till-2` have the same key if their metadata
+    /// is equal. Such nodes usually run the same definitions.
     fn group(&self) -> (String, &Labels) {
         (without_digits(&self.name), &self.meta)
     }
@@ -123,8 +128,11 @@ impl Evidence {
         Evidence { nodes: metadata.into_iter().map(node).collect(), change: Change::load(state, applied) }
     }
 
-    /// Returns why the site has not tested the revision, or `None` if it has. Every affected selector for which the site
-    /// has nodes must match a running node. If the revision affects definitions, at least one of them must run.
+    /// Returns why the site has not tested the revision, or `None` if it has. A revision counts as tested if three
+    /// conditions all hold. First, each affected or possibly affected selector must match a running node, unless the
+    /// selector matches no node of the site at all. Second, if the revision changes a release, each group of similar
+    /// nodes must have a running node. Third, if the revision affects any definitions, at least one of them must be
+    /// running.
     pub(super) fn untested(&self) -> Option<Untested> {
         let (change, _) = self.change.as_ref()?;
         let has_nodes = |selector: &Labels| self.nodes.iter().any(|node| node.matches(selector));
@@ -133,7 +141,8 @@ impl Evidence {
         if let Some(selector) = selectors.find(|selector| has_nodes(selector) && !runs(selector)) {
             return Some(Untested { selector: format_selector(selector), are_nodes_absent: true });
         }
-        // A running server says nothing about tills with other hardware, which the release may have stopped.
+        // A release counts as tested only if a node of each kind is running. A running server does not show that the
+        // release works on nodes with other hardware, and those nodes may be absent because the release stopped them.
         if change.has_release && self.has_absent_nodes() {
             return Some(Untested { selector: "the release to install".to_owned(), are_nodes_absent: true });
         }
@@ -150,13 +159,13 @@ impl Evidence {
         let Some((change, _)) = &self.change else { return Vec::new() };
         let selectors = change.affected.iter().chain(change.possibly_affected.difference(&change.affected));
         let idle = selectors.filter(|selector| !selector.is_empty() && !self.runs(selector));
-        collect_within(idle, IDLE_SELECTORS_BYTES_MAX)
+        collect_up_to_json_bytes(idle, IDLE_SELECTORS_BYTES_MAX)
     }
 
     /// Returns the names of the visible nodes that are absent without having failed.
     pub(super) fn departed_nodes(&self, is_visible: impl Fn(&str) -> bool) -> Vec<String> {
         let departed = self.nodes.iter().filter(|node| node.presence == Presence::Absent && is_visible(&node.name));
-        collect_within(departed.map(|node| &node.name), DEPARTED_NODES_BYTES_MAX)
+        collect_up_to_json_bytes(departed.map(|node| &node.name), DEPARTED_NODES_BYTES_MAX)
     }
 
     /// Summarizes the visible nodes, whether or not they are running.
@@ -165,7 +174,7 @@ impl Evidence {
         NodeLabels::of(visible.map(|node| (node.name.as_str(), &node.meta)))
     }
 
-    /// Classifies the site's `total` failed nodes. If the change is unknown, the result is the default, with which a hub
+    /// Classifies the site's `total` failed nodes. Returns the default value if the change is unknown. The hub then
     /// blames the revision for every new failure.
     pub(super) fn failed_nodes(&self, total: u32) -> FailedNodes {
         let Some((change, applied_at)) = &self.change else { return FailedNodes::default() };
@@ -181,7 +190,7 @@ impl Evidence {
         failed
     }
 
-    /// Whether a node is not running, and no similar node is running either.
+    /// Whether the site has a group of similar nodes in which no node is running.
     pub(super) fn has_absent_nodes(&self) -> bool {
         let running: BTreeSet<_> = self.nodes.iter().filter(|node| node.is_running()).map(SiteNode::group).collect();
         self.nodes.iter().any(|node| !node.is_running() && !running.contains(&node.group()))
@@ -198,7 +207,7 @@ fn presence_of(state: &State, name: &str, member: Option<&NodeState>) -> Presenc
     match (member, failed_at) {
         (Some(NodeState::Reported(_) | NodeState::Silent(_)), _) => Presence::Running,
         (Some(NodeState::Failed) | None, Some(index)) => Presence::Failed(index),
-        // The catalog is about to record the failure.
+        // Gossip reports the node as failed, and the catalog is about to record the failure.
         (Some(NodeState::Failed), None) if liveness.is_some() => Presence::Failed(Index::MAX),
         _ => Presence::Absent,
     }
@@ -213,7 +222,10 @@ fn json_bytes(value: &impl Serialize) -> usize {
 }
 
 /// Collects the entries that fit into a JSON array of about `bytes_max` bytes.
-fn collect_within<'a, T: Clone + Serialize + 'a>(entries: impl Iterator<Item = &'a T>, mut bytes_max: usize) -> Vec<T> {
+fn collect_up_to_json_bytes<'a, T: Clone + Serialize + 'a>(
+    entries: impl Iterator<Item = &'a T>,
+    mut bytes_max: usize,
+) -> Vec<T> {
     let mut collected = Vec::new();
     for entry in entries {
         if let Some(rest) = bytes_max.checked_sub(json_bytes(entry) + ",".len()) {

@@ -10,13 +10,15 @@ use crate::fleet::{Labels, NAME_LABEL};
 /// The maximum size of an encoded summary.
 const BYTES_MAX: usize = 384;
 
-/// The values that each metadata key has on any node of a site. The key `name` has the node names.
+/// Maps each metadata key to the values that occur for that key on a site's nodes. The key `name` maps to the node
+/// names. Values that do not fit into the size limit are omitted.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeLabels(BTreeMap<String, BTreeSet<String>>);
 
 impl NodeLabels {
-    /// Summarizes nodes, given by name and metadata. If not all values fit, those that tell kinds of nodes apart come
-    /// first: `kiosk-1` before `till-2`, and a role before a serial number.
+    /// Summarizes nodes, given by name and metadata. If not all values fit, the summary prefers values that distinguish
+    /// kinds of nodes. For example, once it has `till-1`, it prefers `kiosk-1` to `till-2`. It also prefers a role to a
+    /// serial number.
     pub fn of<'a>(nodes: impl Iterator<Item = (&'a str, &'a Labels)>) -> NodeLabels {
         let mut all: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
         for (name, meta) in nodes {
@@ -44,7 +46,7 @@ impl NodeLabels {
         summary
     }
 
-    /// Whether each label of a selector matches some node. That need not be the same node for all labels.
+    /// Whether each label of a selector matches at least one node. Different labels may match different nodes.
     pub fn may_match(&self, selector: &Labels) -> bool {
         selector.iter().all(|(key, pattern)| {
             self.0.get(key).is_some_and(|values| values.iter().any(|value| agent_compat::go::matches(pattern, value)))
@@ -57,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_summary_of_a_large_site_is_bounded_and_keeps_its_rare_nodes() {
+    fn the_summary_of_a_large_site_is_bounded_and_includes_a_node_with_a_unique_role() {
         let node = |role: &str, number: u32| {
             let serial = crate::digest::Digest::of(&number.to_be_bytes()).hex();
             (format!("{role}-{number}"), Labels::from([("role".into(), role.into()), ("id".into(), serial)]))

@@ -18,7 +18,7 @@ const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
 type TestItem = (ItemKind, &'static str, String);
 
-/// A site with the server `box`, and the tills `till-1` and `till-2`.
+/// A shop's site, with the server `box` and two cash registers, `till-1` and `till-2`.
 struct Shop {
     store: StateHarness,
     members: BTreeMap<String, NodeState>,
@@ -119,12 +119,13 @@ fn key(value: &str) -> TestItem {
     (ItemKind::Key, "config/port", value.to_owned())
 }
 
-fn absent_tills() -> Option<Untested> {
+fn absent_tills_reason() -> Option<Untested> {
     Some(Untested { selector: "role=till".into(), are_nodes_absent: true })
 }
 
-/// Changes the bundle from `before` to `after` while both tills are shut down.
-fn untested_at_night(before: &[TestItem], after: &[TestItem]) -> Option<Untested> {
+/// Changes the bundle from `before` to `after` while both tills are shut down. Returns why the change is untested, or
+/// `None` if it is tested.
+fn untested_reason_with_tills_off(before: &[TestItem], after: &[TestItem]) -> Option<Untested> {
     let mut shop = Shop::new();
     shop.apply(1, before);
     ["till-1", "till-2"].into_iter().for_each(|name| shop.shut_down(name));
@@ -133,12 +134,12 @@ fn untested_at_night(before: &[TestItem], after: &[TestItem]) -> Option<Untested
 }
 
 #[test]
-fn a_changed_definition_is_untested_until_one_of_its_nodes_runs() {
+fn a_changed_definition_is_untested_until_an_affected_node_is_running() {
     let mut shop = Shop::new();
     shop.shut_down("till-1");
     shop.unplug("till-2");
     shop.apply(1, &[service("pos", "till", 1), service("db", "server", 1)]);
-    assert_eq!((shop.evidence().untested(), shop.evidence().has_absent_nodes()), (absent_tills(), true));
+    assert_eq!((shop.evidence().untested(), shop.evidence().has_absent_nodes()), (absent_tills_reason(), true));
     shop.register("till-2", Status::Passing, NodeState::Reported(NodeStatus::default()));
     assert_eq!((shop.evidence().untested(), shop.evidence().has_absent_nodes()), (None, false));
 }
@@ -146,14 +147,17 @@ fn a_changed_definition_is_untested_until_one_of_its_nodes_runs() {
 #[test]
 fn a_revision_counts_as_tested_if_only_unaffected_nodes_are_absent() {
     let pos = || service("pos", "till", 1);
-    assert_eq!(untested_at_night(&[pos(), service("db", "server", 1)], &[pos(), service("db", "server", 2)]), None);
+    assert_eq!(
+        untested_reason_with_tills_off(&[pos(), service("db", "server", 1)], &[pos(), service("db", "server", 2)]),
+        None
+    );
     let with_key = |value| [pos(), template("server", "{{ key `config/port` }}"), key(value)];
-    assert_eq!(untested_at_night(&with_key("1"), &with_key("2")), None);
+    assert_eq!(untested_reason_with_tills_off(&with_key("1"), &with_key("2")), None);
 }
 
 #[test]
-fn the_removal_of_a_definition_is_untested_while_the_nodes_that_ran_it_are_absent() {
-    assert_eq!(untested_at_night(&[service("pos", "till", 1)], &[]), absent_tills());
+fn a_removed_definition_is_untested_while_its_former_nodes_are_absent() {
+    assert_eq!(untested_reason_with_tills_off(&[service("pos", "till", 1)], &[]), absent_tills_reason());
 }
 
 #[test]
@@ -161,11 +165,11 @@ fn a_changed_key_is_untested_while_the_nodes_that_may_read_it_are_absent() {
     for reader in
         [template("till", "{{ key `config/port` }}"), template("till", "{{ key $k }}"), service("pos", "till", 1)]
     {
-        let untested = untested_at_night(&[reader.clone(), key("1")], &[reader.clone(), key("2")]);
-        assert_eq!(untested, absent_tills(), "{reader:?}");
+        let untested = untested_reason_with_tills_off(&[reader.clone(), key("1")], &[reader.clone(), key("2")]);
+        assert_eq!(untested, absent_tills_reason(), "{reader:?}");
     }
     let other = || template("till", "{{ key `config/other` }}");
-    assert_eq!(untested_at_night(&[other(), key("1")], &[other(), key("2")]), None);
+    assert_eq!(untested_reason_with_tills_off(&[other(), key("1")], &[other(), key("2")]), None);
 }
 
 #[test]
@@ -177,18 +181,18 @@ fn a_changed_plugin_file_is_untested_while_the_nodes_that_run_it_are_absent() {
             (ItemKind::PluginFile, "probe", content.to_owned()),
         ]
     };
-    assert_eq!(untested_at_night(&with_file("one"), &with_file("two")), absent_tills());
+    assert_eq!(untested_reason_with_tills_off(&with_file("one"), &with_file("two")), absent_tills_reason());
 }
 
 #[test]
 fn a_revision_is_untested_if_its_only_change_selects_no_node() {
     let no_kiosk = Some(Untested { selector: "role=kiosk".into(), are_nodes_absent: false });
-    assert_eq!(untested_at_night(&[], &[service("menu", "kiosk", 1)]), no_kiosk);
-    assert_eq!(untested_at_night(&[], &[service("menu", "kiosk", 1), service("db", "server", 1)]), None);
+    assert_eq!(untested_reason_with_tills_off(&[], &[service("menu", "kiosk", 1)]), no_kiosk);
+    assert_eq!(untested_reason_with_tills_off(&[], &[service("menu", "kiosk", 1), service("db", "server", 1)]), None);
 }
 
 #[test]
-fn a_site_reports_the_changed_selectors_that_it_does_not_run_and_the_nodes_that_it_has() {
+fn a_site_reports_its_idle_selectors_departed_nodes_and_node_labels() {
     let role = |role: &str| Labels::from([("role".into(), role.into())]);
     let mut shop = Shop::new();
     shop.shut_down("till-1");
@@ -207,7 +211,7 @@ fn an_untested_change_stays_untested_when_the_same_revision_gains_another_item()
     ["till-1", "till-2"].into_iter().for_each(|name| shop.shut_down(name));
     shop.apply(1, &[service("pos", "till", 1)]);
     shop.apply(1, &[service("pos", "till", 1), service("db", "server", 1)]);
-    assert_eq!(shop.evidence().untested(), absent_tills());
+    assert_eq!(shop.evidence().untested(), absent_tills_reason());
 }
 
 #[test]
@@ -252,11 +256,11 @@ fn a_change_is_reported_as_failing_only_if_it_works_on_none_of_its_nodes() {
 }
 
 #[test]
-fn the_error_of_a_template_counts_only_if_the_revision_affects_that_template() {
+fn a_template_error_is_blamed_on_a_revision_only_if_the_revision_affects_the_template() {
     let failure = Some("template /etc/app.conf is failing");
     for (contents, detail, expected) in [
         ("{{ key `config/port` }}", "the command failed", failure),
-        ("{{ key `config/port` }}", report::FILE_RESTORED, None),
+        ("{{ key `config/port` }}", report::FILE_RESTORED_NOTICE, None),
         ("{{ key `config/other` }}", "the command failed", None),
     ] {
         let mut shop = Shop::new();
@@ -281,7 +285,7 @@ fn a_departed_node_is_forgotten_after_30_days_of_valid_clock_time() {
 }
 
 #[test]
-fn a_release_is_untested_until_one_node_of_each_kind_runs() {
+fn a_release_is_untested_until_at_least_one_node_of_each_kind_is_running() {
     let mut shop = Shop::new();
     shop.apply(1, &[(ItemKind::Key, crate::fleet::release::Part::Agent.key(), "{}".to_owned())]);
     shop.unplug("till-1");

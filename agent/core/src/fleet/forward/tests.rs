@@ -88,7 +88,7 @@ fn a_site_caps_the_time_limit_of_a_received_request() {
 }
 
 #[test]
-fn a_hub_needs_acls_or_a_grant_in_the_hub_policy() {
+fn forwarding_requires_an_acl_token_or_a_grant_in_the_hub_policy() {
     for (accessor, hub_policy, expected) in [
         ("id", None, Ok(())),
         ("", None, Err(Refusal::Unauthenticated)),
@@ -101,7 +101,7 @@ fn a_hub_needs_acls_or_a_grant_in_the_hub_policy() {
 }
 
 #[test]
-fn no_other_rule_and_no_default_policy_grants_forwarding() {
+fn forwarding_is_not_granted_by_other_rules_or_by_the_default_policy() {
     let text = r#"acl = "write" operator = "write" fleet = "write" rollout = "write" forward = "read""#;
     for rules in [Vec::new(), parse(text, RuleSyntax::Current).unwrap()] {
         assert!(!Permissions::new(rules, DefaultPolicy::Allow).allows(Access::Write, Resource::Forward));

@@ -19,7 +19,7 @@ pub(super) fn between(before: &State, after: &State) -> Vec<Change> {
     let mut changes = Vec::new();
     if has_changed(Collection::Revision) {
         let added = after.revision_headers().into_iter().filter(|header| before.revision_header(header.id).is_none());
-        changes.extend(added.map(|header| stored_revision(&header)));
+        changes.extend(added.map(|header| revision_stored_change(&header)));
     }
     if has_changed(Collection::Rollout) {
         changes.extend(rollout_changes(before, after));
@@ -37,7 +37,7 @@ pub(super) fn between(before: &State, after: &State) -> Vec<Change> {
         let site = |state: &State| state.site(name).map(|record| record.content.known).unwrap_or_default();
         let (old, new) = (site(before), site(after));
         let found = site_change(&old, &new).into_iter().chain(emergency_relabeling(&old, &new));
-        // The removal of a site implies that of its client agents.
+        // Record no client changes for a removed site, because removing a site implies removing its client agents.
         let clients =
             (!new.removed).then(|| clients::registry::changes(&before.site_clients(name), &after.site_clients(name)));
         let found = found.chain(clients.into_iter().flatten());
@@ -46,7 +46,7 @@ pub(super) fn between(before: &State, after: &State) -> Vec<Change> {
     changes
 }
 
-fn stored_revision(header: &RevisionHeader) -> Change {
+fn revision_stored_change(header: &RevisionHeader) -> Change {
     let author = Some(&header.author).filter(|author| !author.is_empty()).map(|author| format!("author {author}"));
     let message = Some(header.message.clone()).filter(|message| !message.is_empty());
     let parts: Vec<String> = author.into_iter().chain(message).collect();
@@ -73,7 +73,7 @@ fn rollout_changes(before: &State, after: &State) -> Vec<Change> {
     changes
 }
 
-fn count_of_sites(count: u32) -> String {
+fn format_site_count(count: u32) -> String {
     format!("{count} {}", if count == 1 { "site" } else { "sites" })
 }
 
@@ -83,13 +83,13 @@ fn describe_start(rollout: &Rollout) -> String {
         true => "at once, without health gates".to_owned(),
         false => format!("in the stages {}", stages.join(", ")),
     };
-    format!("replaces revision {} at {}, {method}", rollout.from, count_of_sites(rollout.affected))
+    format!("replaces revision {} at {}, {method}", rollout.from, format_site_count(rollout.affected))
 }
 
 fn describe_passed_stage(name: &str, stage: &Stage) -> String {
     match stage.counts.total() {
         0 => format!("stage {name} had no sites"),
-        total => format!("stage {name}: {} of {} healthy", stage.counts.healthy, count_of_sites(total)),
+        total => format!("stage {name}: {} of {} healthy", stage.counts.healthy, format_site_count(total)),
     }
 }
 
@@ -112,7 +112,7 @@ fn describe_phase(rollout: &Rollout) -> (EventKind, String) {
 }
 
 fn new_failures(before: &State, after: &State, rollout: &Rollout) -> Vec<Change> {
-    // Decoding the members is expensive, and most rollouts have no failure.
+    // Return early if no site has failed, which is the usual case, because decoding the rollout's members is expensive.
     if rollout.stages.iter().all(|stage| stage.counts.failed == 0) {
         return Vec::new();
     }

@@ -117,7 +117,7 @@ impl Change {
     }
 
     /// The latest revert or rejection in a site's report, if there is one.
-    pub fn in_report(site: &str, report: &Report) -> Option<Change> {
+    pub fn from_report_failure(site: &str, report: &Report) -> Option<Change> {
         let (kind, revision, reason) =
             match (&report.details.reverted, &report.rejected, &report.details.earlier_revert) {
                 (Some(reverted), ..) | (None, None, Some(reverted)) => {
@@ -146,7 +146,7 @@ fn truncated(text: &str, bytes_max: usize) -> String {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Event {
-    /// When the event happened, to its first site if it has several.
+    /// When the event happened. For an event with several sites, this is the time for the first site.
     pub time_ms: UnixMs,
     /// What happened.
     pub kind: EventKind,

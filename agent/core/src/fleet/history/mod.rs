@@ -22,8 +22,8 @@ pub use store::{Filter, append, events, index, latest_failure_index, topic, unre
 use crate::state::tables::DocumentOp;
 use crate::state::{Command, Proposal, State, apply};
 
-/// Adds the events that describe `ops` to the same command. The command may then fail because of a concurrent write to
-/// the history, so the caller must retry a failed check-and-set.
+/// Returns `ops` plus the operations that record their effect in the history, to be applied as one command. A
+/// concurrent write to the history can make that command fail, so the caller must retry a failed check-and-set.
 pub fn with_events(state: &State, ops: Vec<DocumentOp>, origin: &Origin) -> Vec<DocumentOp> {
     if ops.is_empty() {
         return ops;

@@ -1,9 +1,11 @@
 //! Stores and reads the history.
 //!
-//! Events are documents of [`Collection::Setting`], for two reasons. Version 0.7 reads that collection only by ID. And
-//! a restore keeps the settings of both the backup and the running cluster, so it erases no event.
+//! Events are documents of [`Collection::Setting`], for two reasons. First, version 0.7 reads that collection only by
+//! ID, so it never sees the events. Second, a restore keeps the settings of both the backup and the running cluster, so
+//! a restore erases no event.
 //!
-//! The history has several sections, each with its own limit, so that many events of one sort evict no others.
+//! The history has several sections, each with its own limit, so that a flood of events in one section does not evict
+//! the events of other sections.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -19,10 +21,10 @@ use crate::watch::Topic;
 /// The maximum number of sites in one event.
 pub(super) const SITES_PER_EVENT_MAX: usize = 50;
 
-/// How long an event accepts more sites.
-const AGGREGATION_MS: u64 = 10 * 60 * 1000;
+/// The time during which further sites can be added to an event.
+const AGGREGATION_WINDOW_MS: u64 = 10 * 60 * 1000;
 
-/// The number of a section's newest events that may accept another site.
+/// How many of a section's newest events can still receive more sites.
 const OPEN_EVENTS_MAX: usize = 4;
 
 /// A part of the history.
@@ -89,15 +91,15 @@ impl Draft {
         Draft { section, id: format!("{}{sequence:020}", section.prefix), index: 0, event }
     }
 
-    /// Returns a stored event that can take the site of `change`. An event about the whole fleet closes all earlier
-    /// events, which keeps the history in order.
+    /// Returns a stored event to which the site of `change` can be added. To keep the history in order, only events
+    /// newer than the last fleet-wide event qualify.
     fn reopen(state: &State, change: &Change, origin: &Origin) -> Option<Draft> {
         let (section, closed) = (Section::of(change), FLEET.last_sequence(state));
         let open: Vec<_> = section.documents(state).filter(|(sequence, _)| *sequence > closed).collect();
         let draft = |(_, document): (u64, &Arc<Document>)| {
             Some(Draft { section, id: document.id.clone(), index: document.modify_index, event: decode(document)? })
         };
-        // The search also ends at the site's own last event, which keeps the events of each site in order.
+        // Also stop searching at the newest event that names this site, so that the events of each site stay in order.
         let names_site = |draft: &Draft| draft.event.sites.iter().any(|site| change.site.as_ref() == Some(&site.name));
         let mut newest = open.into_iter().rev().take(OPEN_EVENTS_MAX).filter_map(draft);
         newest
@@ -110,7 +112,7 @@ impl Draft {
         change.site.is_some()
             && (event.kind, event.revision, &event.accessor) == (change.kind, change.revision, &origin.accessor)
             && event.sites.len() < SITES_PER_EVENT_MAX
-            && event.time_ms.abs_diff(origin.now_ms) < AGGREGATION_MS
+            && event.time_ms.abs_diff(origin.now_ms) < AGGREGATION_WINDOW_MS
     }
 
     fn add(&mut self, change: Change, origin: &Origin) {
@@ -128,8 +130,8 @@ impl Draft {
 }
 
 fn drafts_for(state: &State, changes: Vec<Change>, origin: &Origin) -> Vec<Draft> {
-    // Sequence numbers follow the clock, which orders the events of a backup among those of the restored cluster. They
-    // also increase if the clock is set back.
+    // Sequence numbers are based on the clock, so that after a restore the events from the backup and from the running
+    // cluster sort in time order. The numbers keep increasing even if the clock is set back.
     let last = SECTIONS.iter().map(|section| section.last_sequence(state)).max().unwrap_or(0);
     let first = last.saturating_add(1).max(origin.now_ms);
     let mut drafts: Vec<Draft> = Vec::new();
@@ -175,7 +177,8 @@ pub fn append(state: &State, mut ops: Vec<DocumentOp>, changes: Vec<Change>, ori
     ops
 }
 
-/// Removes the failures that the history has recorded since `since_ms`. A site repeats its failure in every report.
+/// Filters out the `failures` that the history has already recorded since `since_ms`. Such duplicates occur because a
+/// site repeats its failure in every report.
 pub fn unrecorded(state: &State, mut failures: Vec<Change>, since_ms: UnixMs) -> Vec<Change> {
     let stored = FAILURES.documents(state).filter_map(|(_, document)| decode(document));
     let recorded: BTreeSet<_> = stored
@@ -191,7 +194,7 @@ pub fn unrecorded(state: &State, mut failures: Vec<Change>, since_ms: UnixMs) ->
 /// Selects events.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Filter<'a> {
-    /// Only the events about this site, without their other sites.
+    /// Selects only the events about this site, and omits the other sites from each event.
     pub site: Option<&'a str>,
     /// Only the events about this revision.
     pub revision: Option<RevisionId>,
@@ -213,7 +216,7 @@ pub fn index(state: &State) -> Index {
     state.documents_change_index(Collection::Setting)
 }
 
-/// The index at which the latest failure of a site was recorded, or zero. Topic: [`topic`].
+/// The index at which the latest failure of a site was recorded, or zero. Changes are signaled on [`topic`].
 pub fn latest_failure_index(state: &State) -> Index {
     FAILURES.documents(state).map(|(_, document)| document.modify_index).max().unwrap_or(0)
 }

@@ -23,10 +23,10 @@ pub struct NodeFacts {
 /// The releases that a node should run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Candidate {
-    /// The releases. A part that the hub does not assign keeps its confirmed release, because a withdrawal must not
-    /// cause a downgrade.
+    /// The releases. If the hub assigns no release for a part, the node keeps the confirmed release of that part,
+    /// because withdrawing a release must not cause a downgrade.
     pub selection: Selection,
-    /// The manifests of the assigned parts of the selection.
+    /// The manifest for each part of the selection that the hub has assigned.
     pub manifests: PerPart<Option<Manifest>>,
 }
 
@@ -58,7 +58,8 @@ pub enum Rejection {
     /// The release is not newer than the confirmed one.
     #[error("release {name} is not newer than the confirmed one (sequence {confirmed}): to go back, create it again")]
     Replayed { name: String, confirmed: u64 },
-    /// The release would take the node from a confirmed binary to one that is older than the installed binary.
+    /// The release's binary is older than the installed package, and would replace a binary that the node has confirmed
+    /// from an earlier release.
     #[error("release {name} is older than the installed package: create it with version {installed} or later")]
     Superseded { name: String, installed: String },
     /// The release has no build for the node.
@@ -70,7 +71,7 @@ impl Record {
     /// Verifies the assigned releases.
     ///
     /// # Errors
-    /// Why the node does not accept one of them. It then installs neither.
+    /// The node rejects one of the assigned releases. The node then installs neither release.
     pub fn accept(&self, assigned: &AssignedReleases, node: &NodeFacts) -> Result<Candidate, Rejection> {
         let mut candidate = Candidate { selection: self.confirmed.clone(), ..Candidate::default() };
         for part in Part::ALL {
@@ -78,11 +79,13 @@ impl Record {
             let first_key = *self.trusted_keys(&node.configured_keys).first().ok_or(Rejection::Disabled)?;
             let release = SignedRelease::parse(text)?;
             let reference = ReleaseRef::of(&release);
-            // A confirmed release stays valid after its key has been rotated out.
+            // Verify only unconfirmed releases, because a confirmed release stays valid after its signing key has been
+            // rotated out.
             if self.confirmed.get(part).as_ref() != Some(&reference) {
                 let is_superseded = part == Part::Agent && reference.is_superseded_by(&node.installed_version);
                 let runs_newer_package = is_superseded && self.confirmed.agent.is_none();
-                // The same holds for an earlier release that the node skips because its package is newer.
+                // Skip verification if the release is old and the node runs its newer installed package instead. Like a
+                // confirmed release, such a release stays valid after a key rotation.
                 if runs_newer_package && release.manifest.sequence <= self.sequences.agent.max(self.sequences.config) {
                     continue;
                 }

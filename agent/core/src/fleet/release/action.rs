@@ -10,7 +10,7 @@ use crate::fleet::desired::RevisionId;
 use crate::fleet::report::{NodeProgress, Problem, ProblemKind};
 use crate::fleet::window::RestartPermission;
 
-/// The start of the name of the problem that a node reports about its assigned releases.
+/// The name prefix of the problem that a node reports about its assigned releases.
 pub const PROBLEM_PREFIX: &str = "lictor:release-";
 
 /// The releases of the bundle that the node's servers have applied.
@@ -18,7 +18,7 @@ pub const PROBLEM_PREFIX: &str = "lictor:release-";
 pub struct Assignment {
     /// The applied revision.
     pub revision: RevisionId,
-    /// How long a new release may hang, or leave the node without its hub.
+    /// How long a new release may hang or fail to reach the hub.
     pub timeout: Duration,
     /// The releases.
     pub releases: AssignedReleases,
@@ -35,7 +35,7 @@ pub enum Action {
     Test {
         /// The applied revision, or zero if it is unknown.
         revision: RevisionId,
-        /// Whether to test also if this server can open its own connection to the hub.
+        /// Whether the test also checks that this server can open its own connection to the hub.
         opens_connection: bool,
     },
     /// Try to take this server's turn to restart. Then call [`Updater::record_turn`].
@@ -44,14 +44,14 @@ pub enum Action {
     EndTurn,
     /// Store the record durably. Then call [`Updater::record_storing`].
     Store(Box<Record>),
-    /// Stop the agent without leaving, and let the supervisor start it from the stored record.
+    /// Stop the agent without leaving the cluster, and let the supervisor start the agent from the stored record.
     Restart,
 }
 
 /// The hub's response to [`Action::Test`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HubContact {
-    /// Whether the revision is the fleet's stable revision, so that no gate can undo it any more.
+    /// Whether the revision is the fleet's stable revision, which a rollout's health gate cannot undo.
     pub is_stable: bool,
     /// Whether this server has opened its own connection to the hub.
     pub has_own_connection: bool,
@@ -62,13 +62,13 @@ pub struct HubContact {
 /// Why [`Action::Stage`] has failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StageError {
-    /// The download was interrupted. It continues where it has stopped.
+    /// The download was interrupted. The next attempt resumes it.
     #[error("could not be downloaded: {0}")]
     Interrupted(String),
     /// The node lacks disk space, or cannot write its files.
     #[error("could not be installed: {0}")]
     Shortage(String),
-    /// The files do not work on this node. The text continues a sentence about the release.
+    /// The files do not work on this node. The text is a sentence without its subject, which is the release.
     #[error("{0}")]
     Unusable(String),
 }
@@ -80,7 +80,7 @@ pub enum TurnResult {
     Taken,
     /// Another server has the turn, or the site has no leader.
     Busy,
-    /// A restart would cost the quorum, because these servers are down.
+    /// The site would lose its quorum during a restart, because the listed servers are down.
     Unsafe(Vec<String>),
 }
 
@@ -89,14 +89,16 @@ pub enum TurnResult {
 pub struct UpdateStatus {
     /// The revision that the status is about.
     pub revision: RevisionId,
-    /// Whether the node has proven the assigned releases, or has a problem with them.
+    /// Whether the outcome is known: the node has reached the hub while running the assigned releases, or it has a
+    /// problem with those releases.
     pub is_settled: bool,
     /// The name and the detail of the problem.
     pub problem: Option<(String, String)>,
 }
 
 impl UpdateStatus {
-    /// Adds the status to the node's progress with its definitions. A status about another revision is outdated.
+    /// Merges this status into `progress`, which describes how far the node has applied its definitions. A status for a
+    /// different revision than that of `progress` is outdated, so the node then counts as not settled.
     pub fn add_to(&self, progress: &mut NodeProgress) {
         let is_current = self.revision == progress.revision;
         progress.settled &= is_current && self.is_settled;

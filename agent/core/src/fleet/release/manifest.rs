@@ -23,12 +23,14 @@ const FILE_NAME_BYTES_MAX: usize = 128;
 pub struct Manifest {
     /// The name for operators.
     pub name: String,
-    /// Orders the releases of a fleet. A node rejects a number that is not above that of its confirmed release.
+    /// Orders the releases of a fleet. A node accepts a release only if this number is higher than the sequence number
+    /// of the node's confirmed release.
     pub sequence: u64,
     /// Glob patterns for the names of the sites that may run the release. Empty allows all sites.
     #[serde(default, skip_serializing_if = "is_default")]
     pub sites: Vec<String>,
-    /// The keys that replace a node's release keys once it has confirmed this release. Empty keeps the node's keys.
+    /// Once a node has confirmed this release, these keys replace the node's release keys. If the list is empty, the
+    /// node keeps its keys.
     #[serde(default, skip_serializing_if = "is_default")]
     pub trusted_keys: Vec<ReleaseKey>,
     /// The lictor version of the builds. Empty if there are no builds.
@@ -180,7 +182,8 @@ impl Manifest {
 }
 
 impl ReleaseFile {
-    /// Returns the smallest package that a node can decode. `has_content` tells whether it has the base of a delta.
+    /// Returns the smallest package that a node can decode. `has_content` returns whether the node has the base of a
+    /// delta.
     pub fn smallest_package(&self, has_content: impl Fn(&BlobRef) -> bool) -> Option<Package> {
         let is_usable = |package: &&Package| match package.encoding {
             Encoding::Lzma2 | Encoding::Lzma2X86 | Encoding::Lzma2Arm64 => true,

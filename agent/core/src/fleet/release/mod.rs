@@ -11,12 +11,13 @@
 //! turn.rs        lets the servers of a site restart one at a time
 //! ```
 //!
-//! A site has at most one release for each [`Part`]. The signed manifest travels as a key of the bundle, so plans,
-//! rollouts, windows and permissions treat it like any other key. The files travel separately, by digest.
+//! A site has at most one release for each [`Part`]. The signed manifest is delivered as a KV key in the bundle, so
+//! plans, rollouts, maintenance windows and permissions treat it like any other key. The files are downloaded
+//! separately, by digest.
 //!
-//! A new release is on *trial* until the node has *proven* it, by reaching the hub, and the hub has made the revision
-//! stable. Only then is it *confirmed*. Until then, the node can return to its previous release, and afterward it rejects
-//! all older ones.
+//! A new release starts on *trial*. It is *proven* once the node has reached the hub while running it. A proven release
+//! is *confirmed* once the hub has made the revision stable. Before confirmation, the node can return to its previous
+//! release. After confirmation, the node rejects all older releases.
 
 mod acceptance;
 mod action;
@@ -39,7 +40,7 @@ pub use record::{Compatibility, FailureCause, Record, ReleaseRef, Selection, Tri
 pub use signature::{InvalidReleaseKey, ReleaseKey, SIGNED_RELEASE_BYTES_MAX, SignedRelease};
 pub use supervisor::{Exit, Launch, LaunchMode, Supervisor};
 pub use turn::{TurnDecision, TurnQueue, end_turn_ops};
-pub use updater::{Updater, timeout_for_servers};
+pub use updater::{Updater, rolling_restart_timeout_min};
 
 use super::applied::item_id;
 use super::desired::ItemKind;
@@ -48,7 +49,7 @@ use crate::state::State;
 /// The prefix of the keys that hold signed releases.
 pub const KEY_PREFIX: &str = "lictor-release/";
 
-/// A part of a node's installation that releases replace independently of the other part.
+/// A part of a node's installation. Releases can replace each of the two parts independently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Part {
     /// The agent binary and its bundled plugins.
@@ -61,7 +62,8 @@ impl Part {
     /// Both parts.
     pub const ALL: [Part; 2] = [Part::Agent, Part::Config];
 
-    /// The key of the bundle that holds the release for this part. A release with both parts is in both keys.
+    /// The bundle's KV key that holds the release for this part. A release that has both parts is stored under both
+    /// keys.
     pub fn key(self) -> &'static str {
         match self {
             Part::Agent => "lictor-release/agent",
@@ -109,8 +111,8 @@ impl<T> PerPart<T> {
 pub type AssignedReleases = PerPart<Option<String>>;
 
 impl State {
-    /// The releases of the applied bundle. Unreadable content becomes an empty text, which nodes report as invalid.
-    /// Topic: [`super::applied::topic`].
+    /// The releases of the applied bundle. Unreadable content becomes an empty string, which nodes report as invalid.
+    /// Changes are signaled on [`super::applied::topic`].
     pub fn assigned_releases(&self) -> AssignedReleases {
         let read = |part: Part| {
             let item = self.applied_items(item_id(ItemKind::Key, part.key())).find(|item| item.name == part.key())?;

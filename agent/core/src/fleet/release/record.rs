@@ -1,8 +1,8 @@
 //! What a node stores about its releases.
 //!
-//! The supervisor and the agent take turns with the record: the supervisor writes it only while no agent runs. The
-//! supervisor is the installed binary, which may be years older than the agent. Later versions may therefore add only
-//! fields that can be lost, and no variants.
+//! The supervisor and the agent both write the record, but the supervisor does so only while no agent runs. The
+//! supervisor is the installed binary, which may be years older than the agent. Later versions must therefore add no
+//! enum variants, and may add a field only if it is safe for an older supervisor to drop that field.
 
 use std::time::Duration;
 
@@ -41,7 +41,8 @@ impl ReleaseRef {
     }
 }
 
-/// The release for each part. `None` selects the installed binary, or no fragment.
+/// The release for each part. `None` selects the installed binary for the agent part, and no fragment for the
+/// configuration part.
 pub type Selection = PerPart<Option<ReleaseRef>>;
 
 impl Selection {
@@ -81,10 +82,12 @@ pub struct Compatibility {
 pub struct Trial {
     /// The releases.
     pub selection: Selection,
-    /// What the confirmed version can read. The agent must write nothing newer.
+    /// The newest data that the confirmed version can read. During the trial, the agent must not write data in a newer
+    /// format or at a higher feature level.
     pub compatibility: Compatibility,
     pub(super) timeout_seconds: u64,
-    /// Whether this server could open its own connection to the hub before the trial, so that it must still be able to.
+    /// Whether this server could open its own connection to the hub before the trial. If so, the server must also be
+    /// able to open one during the trial.
     pub(super) needs_own_connection: bool,
     /// Whether the agent has rejoined its site and reached the hub with these releases.
     pub(super) is_proven: bool,
@@ -93,7 +96,7 @@ pub struct Trial {
 }
 
 impl Trial {
-    /// How long the releases may hang, or leave the node without its hub.
+    /// How long the releases may hang or fail to reach the hub.
     pub fn timeout(&self) -> Duration {
         Duration::from_secs(self.timeout_seconds)
     }
@@ -109,12 +112,12 @@ impl Trial {
 pub enum FailureCause {
     /// The release could not be executed, crashed or hung.
     Fault,
-    /// An outage or a power cut may have had the same effect.
+    /// The failure may instead have been caused by an outage or a power cut.
     Uncertain,
 }
 
-/// Releases that have failed on this node. The entry stays until they are confirmed or no longer assigned,
-/// because releases can also fail after they were proven.
+/// Releases that have failed on this node. The entry is kept until the releases are confirmed or are no longer
+/// assigned. Reaching the hub does not clear the entry, because releases can still fail afterward.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct Failure {
@@ -124,15 +127,16 @@ pub(super) struct Failure {
     pub attempts: u32,
     /// How many of the attempts ended with [`FailureCause::Fault`].
     pub faults: u32,
-    /// The revision of the last attempt. Another revision resets the counts.
+    /// The revision of the last attempt. The counts are reset when the revision changes.
     pub revision: Option<u64>,
 }
 
-/// The keys that a confirmed release has put in place of the configured ones.
+/// The release keys from a confirmed release, which replace the configured release keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Rotation {
-    /// `fleet.release_keys` at the time. The rotation is void once the node's own configuration has other keys.
+    /// The value of `fleet.release_keys` at the time of the rotation. The rotation is void once the node's own
+    /// configuration has different keys.
     replaced: Vec<ReleaseKey>,
     keys: Vec<ReleaseKey>,
     sequence: u64,
@@ -144,7 +148,7 @@ struct Rotation {
 pub struct Record {
     /// The last good releases.
     pub confirmed: Selection,
-    /// The releases that the node runs instead, if any.
+    /// The releases that the node runs instead of the confirmed releases, if any.
     pub trial: Option<Trial>,
     pub(super) failure: Option<Failure>,
     /// The highest sequence number that the node has confirmed for each part.
@@ -206,7 +210,7 @@ impl Record {
     }
 
     /// Drops the binaries that are older than the installed one.
-    pub(super) fn yield_to_installed(&mut self, installed_version: &str) {
+    pub(super) fn drop_superseded_binaries(&mut self, installed_version: &str) {
         let is_superseded = |release: &ReleaseRef| release.is_superseded_by(installed_version);
         self.confirmed.agent.take_if(|release| is_superseded(release));
         self.trial.take_if(|trial| trial.selection.agent.as_ref().is_some_and(is_superseded));

@@ -1,7 +1,7 @@
 //! The signed form of a manifest, and the public keys that nodes pin.
 //!
-//! The signatures cover the manifest's text, which is never encoded again. A release can have several signatures, so
-//! that nodes accept it before and after a key rotation.
+//! The signatures cover the manifest's original text, which is never re-encoded. A release can have several signatures,
+//! so that nodes accept it before and after a key rotation.
 
 use std::fmt;
 use std::str::FromStr;
@@ -17,7 +17,7 @@ use crate::plugin::signature::{PublicKey, Signature, SigningKey};
 /// The maximum size of a [`SignedRelease`] in JSON.
 pub const SIGNED_RELEASE_BYTES_MAX: usize = 256 << 10;
 
-/// Keeps the signature of a plugin from passing as the signature of a release.
+/// A domain separator, so that the signature of a plugin is never accepted as the signature of a release.
 const SIGNATURE_DOMAIN: &[u8] = b"lictor release signature v1\0";
 
 /// An Ed25519 public key that may sign releases. Its text form is Base64.
@@ -25,7 +25,7 @@ const SIGNATURE_DOMAIN: &[u8] = b"lictor release signature v1\0";
 #[serde(try_from = "String", into = "String")]
 pub struct ReleaseKey(pub PublicKey);
 
-/// A text is not a [`ReleaseKey`]. The message omits the text, which may be a private key.
+/// The error for a string that is not a valid [`ReleaseKey`]. The message omits the string, which may be a private key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a release key must be the public key that `lictor release keygen` prints, which is 32 bytes in Base64")]
 pub struct InvalidReleaseKey;
@@ -125,6 +125,6 @@ impl SignedRelease {
     pub fn is_signed_by(&self, key: &ReleaseKey) -> bool {
         let encoded = self.signatures.iter().find(|signature| signature.key == *key);
         let signature = encoded.and_then(|encoded| Signature::from_base64(&key.to_string(), &encoded.signature));
-        signature.is_some_and(|signature| signature.verifies_in_domain(SIGNATURE_DOMAIN, &self.id))
+        signature.is_some_and(|signature| signature.is_valid_in_domain(SIGNATURE_DOMAIN, &self.id))
     }
 }

@@ -1,7 +1,7 @@
 //! The rules of the supervisor: the installed binary, which runs a release's agent as its child process.
 //!
-//! The supervisor handles the failures that an agent cannot handle itself: a binary that does not execute, exits or
-//! hangs, and a machine that keeps losing power. It needs no network.
+//! The supervisor handles the failures that an agent cannot handle itself: a binary that cannot be executed, a process
+//! that exits or hangs, and a machine that keeps losing power. The supervisor needs no network.
 
 use std::time::Duration;
 
@@ -9,36 +9,39 @@ use serde::{Deserialize, Serialize};
 
 use super::record::{FailureCause, Record, Selection};
 
-/// How often a trial may be started without reaching the hub. A repeated start follows a power cut or a restart by an
-/// operator.
+/// How many times a trial may be started without reaching the hub. A trial is started again after a power cut, or after
+/// an operator restarts the service.
 const TRIAL_STARTS_MAX: u32 = 5;
 
 /// The number of consecutive short runs after which the supervisor gives up on confirmed releases.
 const SHORT_RUNS_MAX: u32 = 5;
 
-/// Longer than [`BUSY_SILENCE_MAX`], so that a run that hangs from its start counts as short.
-const SHORT_RUN: Duration = Duration::from_secs(15 * 60);
+/// A run counts as short if it ends within this time. The time exceeds [`BUSY_SILENCE_MAX`], so that a run also counts
+/// as short if the agent hangs during startup.
+const SHORT_RUN_DURATION_MAX: Duration = Duration::from_secs(15 * 60);
 
-/// How long a confirmed agent may stay silent while it starts, reloads or stops, and how long while it runs.
+/// How long an agent with confirmed releases may send no notification. `BUSY_SILENCE_MAX` applies while the agent
+/// starts, reloads or stops, and `RUNNING_SILENCE_MAX` applies otherwise.
 const BUSY_SILENCE_MAX: Duration = Duration::from_secs(10 * 60);
 const RUNNING_SILENCE_MAX: Duration = Duration::from_secs(60);
 
-/// The time that an agent gets beyond its own deadlines to end an unproven trial by itself.
-const PROOF_GRACE_PERIOD: Duration = Duration::from_secs(60);
+/// How long the supervisor waits beyond the agent's own deadlines, so that the agent can end an unproven trial by
+/// itself.
+const UNPROVEN_TRIAL_GRACE_PERIOD: Duration = Duration::from_secs(60);
 
 /// Why an agent runs its releases.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LaunchMode {
-    /// They are the last good releases.
+    /// The agent runs the last good releases.
     #[default]
     Confirmed,
-    /// They are the record's trial.
+    /// The agent runs the releases that the record lists as on trial.
     Trial,
-    /// The confirmed releases keep failing, for this reason.
+    /// The agent runs a fallback because the confirmed releases keep failing. The string is the reason for the failure.
     LastResort(String),
 }
 
-/// What the supervisor tells the agent that it starts.
+/// The parameters that the supervisor passes to an agent process at launch.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Launch {
@@ -48,7 +51,7 @@ pub struct Launch {
     pub mode: LaunchMode,
 }
 
-/// How an agent process has ended, unless it was asked to stop.
+/// How an agent process ended. A process that was asked to stop has no `Exit`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Exit {
     /// The agent asked to be started again from the record.
@@ -57,12 +60,13 @@ pub enum Exit {
     Failed(String),
 }
 
-/// The supervisor's memory. A restart of the service resets it, so the confirmed releases get another chance.
+/// The supervisor's in-memory state. Restarting the service resets this state, so the confirmed releases are tried
+/// again.
 #[derive(Clone, Debug)]
 pub struct Supervisor {
     installed_version: String,
     short_runs: u32,
-    /// The releases that replace the confirmed ones.
+    /// The fallback to launch after the confirmed releases have failed repeatedly.
     last_resort: Option<Launch>,
 }
 
@@ -72,10 +76,10 @@ impl Supervisor {
         Supervisor { installed_version: installed_version.to_owned(), short_runs: 0, last_resort: None }
     }
 
-    /// Decides what to start. The caller must store a changed `record` before it starts a trial. If that fails, it
-    /// must call [`Record::fail_trial`] and ask again.
+    /// Decides what to start. If this method changes `record`, the caller must store the record before starting a
+    /// trial. If storing fails, the caller must call [`Record::fail_trial`] and then call this method again.
     pub fn next_launch(&self, record: &mut Record) -> Launch {
-        record.yield_to_installed(&self.installed_version);
+        record.drop_superseded_binaries(&self.installed_version);
         if record.trial.as_ref().is_some_and(|trial| trial.starts >= TRIAL_STARTS_MAX) {
             let reason = format!("was interrupted {TRIAL_STARTS_MAX} times before it reached the hub");
             record.fail_trial(FailureCause::Uncertain, &reason);
@@ -84,28 +88,32 @@ impl Supervisor {
             let confirmed = || Launch { selection: record.confirmed.clone(), mode: LaunchMode::Confirmed };
             return self.last_resort.clone().unwrap_or_else(confirmed);
         };
-        // A proven trial counts too. The write shows that the agent will be able to end the trial.
+        // Count the start even if the trial is proven, to force a write of the record. A successful write shows that
+        // the record is writable, so the agent will be able to end the trial.
         trial.starts += 1;
         Launch { selection: trial.selection.clone(), mode: LaunchMode::Trial }
     }
 
-    /// Records the end of a process that ran for `run_time`. `record` must be read after the exit. Returns whether
-    /// anything is left to try. Otherwise the cause is not a release, and the supervisor exits like a failed agent.
+    /// Records the end of a process that ran for `run_time`. The caller must read `record` after the process has
+    /// exited. Returns whether there is still something to launch. `false` means that the agent fails even without any
+    /// release, and the supervisor then exits like a failed agent.
     pub fn record_exit(&mut self, record: &mut Record, launch: &Launch, exit: &Exit, run_time: Duration) -> bool {
         let Exit::Failed(reason) = exit else {
             (self.short_runs, self.last_resort) = (0, None);
             return true;
         };
-        // Any other trial has not run: the agent has just stored it, or the disk is not writable.
+        // Fail the trial only if the exited process ran it. The record can also hold a trial that has not run, because
+        // the agent has just stored that trial or the disk is not writable.
         if record.trial.as_ref().is_some_and(|trial| trial.selection == launch.selection) {
             record.fail_trial(FailureCause::Fault, reason);
             return true;
         }
-        self.short_runs = if run_time < SHORT_RUN { self.short_runs + 1 } else { 0 };
+        self.short_runs = if run_time < SHORT_RUN_DURATION_MAX { self.short_runs + 1 } else { 0 };
         if self.short_runs < SHORT_RUNS_MAX {
             return true;
         }
-        // The fragment is given up last, because it may hold the only working settings for the uplink.
+        // Drop the release's binary first and the configuration fragment last, because the fragment may hold the only
+        // working settings for the uplink.
         let mut selection = launch.selection.clone();
         let has_alternative = selection.agent.take().is_some() || selection.config.take().is_some();
         (self.short_runs, self.last_resort) =
@@ -120,9 +128,13 @@ impl Supervisor {
         record.trial.as_ref().map_or(limit, |trial| limit.min(trial.timeout()))
     }
 
-    /// How long after its start an agent that still responds may leave its trial unproven. `None` if there is no
-    /// unproven trial.
+    /// How long a responsive agent may run without proving its trial, measured from the agent's start. `None` if there
+    /// is no unproven trial.
     pub fn proof_limit(record: &Record) -> Option<Duration> {
-        record.trial.as_ref().filter(|trial| !trial.is_proven).map(|trial| 3 * trial.timeout() + PROOF_GRACE_PERIOD)
+        record
+            .trial
+            .as_ref()
+            .filter(|trial| !trial.is_proven)
+            .map(|trial| 3 * trial.timeout() + UNPROVEN_TRIAL_GRACE_PERIOD)
     }
 }

@@ -1,4 +1,5 @@
-//! Tests of acceptance, manifests, the turn and the stored formats. The simulator tests the updater and the supervisor.
+//! Tests of release acceptance, manifests, the servers' restart turn and the stored formats. The updater and the
+//! supervisor are tested in the simulator.
 
 use std::time::Duration;
 
@@ -13,8 +14,8 @@ use crate::state::tables::DocumentOp;
 use crate::state::{Command, Proposal, Reply, State, apply};
 
 #[test]
-fn a_node_rejects_what_is_not_validly_signed_for_it() {
-    let record = confirm(Record::default(), &both(&manifest(5), &[1]));
+fn a_node_rejects_an_invalid_or_inapplicable_release() {
+    let record = run_updater_until_idle(Record::default(), &agent_and_config_releases(&manifest(5), &[1]));
     let changed = |change: fn(&mut Manifest)| {
         let mut manifest = manifest(6);
         change(&mut manifest);
@@ -40,46 +41,47 @@ fn a_node_rejects_what_is_not_validly_signed_for_it() {
         assert_eq!(record.accept(&agent(text), &node()), Err(expected));
     }
     let valid = agent(changed(|it| it.sites = vec!["shop-*".into()]));
-    assert_eq!(accepted(&record, &valid, &node()), "r6+r5");
+    assert_eq!(accepted_selection_name(&record, &valid, &node()), "r6+r5");
     assert_eq!(record.accept(&valid, &NodeFacts { configured_keys: Vec::new(), ..node() }), Err(Rejection::Disabled));
     assert!(matches!(record.accept(&agent(String::new()), &node()), Err(Rejection::Invalid(_))));
 }
 
 #[test]
-fn each_part_has_its_own_sequence_and_keeps_its_release_when_it_is_withdrawn() {
-    let record = confirm(Record::default(), &config(sign(&manifest(9), &[1])));
-    assert_eq!(accepted(&record, &agent(sign(&manifest(3), &[1])), &node()), "r3+r9");
-    assert_eq!(accepted(&record, &AssignedReleases::default(), &node()), "r9");
-    let replayed = record.accept(&both(&manifest(3), &[1]), &node());
+fn each_release_part_has_its_own_sequence_number_and_a_withdrawn_release_is_kept() {
+    let record = run_updater_until_idle(Record::default(), &config(sign(&manifest(9), &[1])));
+    assert_eq!(accepted_selection_name(&record, &agent(sign(&manifest(3), &[1])), &node()), "r3+r9");
+    assert_eq!(accepted_selection_name(&record, &AssignedReleases::default(), &node()), "r9");
+    let replayed = record.accept(&agent_and_config_releases(&manifest(3), &[1]), &node());
     assert_eq!(replayed, Err(Rejection::Replayed { name: "r3".into(), confirmed: 9 }));
 }
 
 #[test]
-fn a_confirmed_release_replaces_the_keys_until_the_configuration_has_other_keys() {
+fn keys_from_a_confirmed_release_apply_until_the_configured_keys_change() {
     let rotation = config(sign(&Manifest { trusted_keys: vec![key(2)], ..manifest(5) }, &[1]));
-    let record = confirm(Record::default(), &rotation);
-    assert_eq!(accepted(&record, &rotation, &node()), "r5");
-    assert_eq!(accepted(&record, &both(&manifest(6), &[1, 2]), &node()), "r6");
-    let with_old_key = record.accept(&both(&manifest(6), &[1]), &node());
+    let record = run_updater_until_idle(Record::default(), &rotation);
+    assert_eq!(accepted_selection_name(&record, &rotation, &node()), "r5");
+    assert_eq!(accepted_selection_name(&record, &agent_and_config_releases(&manifest(6), &[1, 2]), &node()), "r6");
+    let with_old_key = record.accept(&agent_and_config_releases(&manifest(6), &[1]), &node());
     assert_eq!(with_old_key, Err(Rejection::UnknownKey { name: "r6".into(), expected: key(2) }));
     assert_eq!(record.trusted_keys(&[key(3)]), [key(3)]);
 
-    // An older release of the other part cannot bring the old key back.
-    let record = confirm(record, &agent(sign(&Manifest { trusted_keys: vec![key(1)], ..manifest(4) }, &[2])));
+    // An agent release with a lower sequence number than the config release cannot restore the old key.
+    let record =
+        run_updater_until_idle(record, &agent(sign(&Manifest { trusted_keys: vec![key(1)], ..manifest(4) }, &[2])));
     assert_eq!(record.trusted_keys(&[key(1)]), [key(2)]);
 }
 
 #[test]
-fn a_newer_package_replaces_the_binary_but_not_the_fragment() {
-    let release = both(&Manifest { trusted_keys: vec![key(2)], ..manifest(5) }, &[1]);
-    let mut record = confirm(Record::default(), &release);
+fn a_newer_installed_package_replaces_the_release_binary_but_not_the_config_fragment() {
+    let release = agent_and_config_releases(&Manifest { trusted_keys: vec![key(2)], ..manifest(5) }, &[1]);
+    let mut record = run_updater_until_idle(Record::default(), &release);
     let launch = Supervisor::new("0.7.0").next_launch(&mut record);
     assert!(launch.selection.agent.is_none() && launch.selection.config.is_some());
     let node = NodeFacts { installed_version: "0.7.0".into(), ..node() };
     for assigned in [release, agent(sign(&manifest(6), &[2]))] {
         assert_eq!(record.accept(&assigned, &node).unwrap().selection, launch.selection);
     }
-    assert_eq!(accepted(&record, &agent(sign(&manifest(7), &[2])), &node), "r7+r5");
+    assert_eq!(accepted_selection_name(&record, &agent(sign(&manifest(7), &[2])), &node), "r7+r5");
     assert_eq!(record.accept(&agent(sign(&manifest(6), &[])), &node), Err(Rejection::Unsigned { name: "r6".into() }));
 }
 
@@ -104,7 +106,7 @@ fn an_invalid_manifest_is_rejected() {
 }
 
 #[test]
-fn one_server_has_the_turn_until_it_ends_it_or_stays_down() {
+fn a_restart_turn_ends_only_when_its_server_releases_it_or_stays_down() {
     let (mut state, mut queue) = (State::default(), TurnQueue::default());
     let [first, second] = ["a", "b"].map(|node| queue.decide(&state, node, &voters("abcde", ""), Instant::START));
     let (TurnDecision::Take(first), TurnDecision::Take(second)) = (first, second) else { panic!("the turn is free") };
@@ -141,7 +143,7 @@ fn a_server_does_not_restart_if_the_quorum_needs_it() {
 }
 
 #[test]
-fn a_server_waits_for_its_window_without_the_turn_and_without_opening_connections() {
+fn a_server_holds_no_turn_and_opens_no_connections_while_it_waits_for_its_maintenance_window() {
     let mut updater = staged_updater(NodeFacts { is_server: true, ..node() });
     let test = |opens_connection| Action::Test { revision: 1, opens_connection };
     assert_eq!(updater.step(at(0)), test(true));
@@ -157,7 +159,7 @@ fn a_server_waits_for_its_window_without_the_turn_and_without_opening_connection
     updater.record_test(contact(RestartPermission::All), at(120));
     assert_eq!(updater.step(at(120)), Action::TakeTurn);
 
-    // The window closes while another server has the turn.
+    // The maintenance window closes while another server has the turn to restart.
     updater.record_turn(TurnResult::Busy, at(179));
     assert_eq!(updater.step(at(180)), test(true));
     updater.record_test(contact(RestartPermission::Nobody), at(180));
@@ -165,7 +167,7 @@ fn a_server_waits_for_its_window_without_the_turn_and_without_opening_connection
 }
 
 #[test]
-fn a_client_agent_restarts_outside_its_window_only_right_after_its_start() {
+fn a_client_agent_ignores_the_maintenance_window_only_right_after_startup() {
     for (seconds, restarts) in [(10, true), (300, false)] {
         let mut updater = staged_updater(node());
         updater.record_test(contact(RestartPermission::Nobody), at(seconds));
@@ -175,12 +177,13 @@ fn a_client_agent_restarts_outside_its_window_only_right_after_its_start() {
 
 #[test]
 fn the_timeout_grows_with_the_number_of_servers() {
-    assert_eq!([1, 3, 5].map(|servers| timeout_for_servers(servers).as_secs() / 60), [1, 2, 7]);
+    assert_eq!([1, 3, 5].map(|servers| rolling_restart_timeout_min(servers).as_secs() / 60), [1, 2, 7]);
 }
 
-/// The supervisors of all earlier versions read and write these formats. Only add fields that can be lost.
+/// The supervisors of all earlier versions read and write these formats. Add a field only if it is safe for those
+/// supervisors to drop it.
 #[test]
-fn the_record_and_the_launch_keep_their_format() {
+fn the_record_and_launch_types_have_stable_json_formats() {
     let keys = json!(["AQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQE="]);
     let id = format!("sha256:{}", "ab".repeat(32));
     let release = json!({ "ID": id, "Name": "r", "Sequence": 2, "Version": "0.8.0", "TrustedKeys": keys });
@@ -255,16 +258,17 @@ fn config(text: String) -> AssignedReleases {
     PerPart { agent: None, config: Some(text) }
 }
 
-fn both(manifest: &Manifest, keys: &[u8]) -> AssignedReleases {
+fn agent_and_config_releases(manifest: &Manifest, keys: &[u8]) -> AssignedReleases {
     PerPart { agent: Some(sign(manifest, keys)), config: Some(sign(manifest, keys)) }
 }
 
-fn accepted(record: &Record, assigned: &AssignedReleases, node: &NodeFacts) -> String {
+fn accepted_selection_name(record: &Record, assigned: &AssignedReleases, node: &NodeFacts) -> String {
     record.accept(assigned, node).expect("valid releases").selection.name().unwrap_or_default()
 }
 
-/// Runs agents on which every action succeeds, until one has nothing left to do.
-fn confirm(mut record: Record, releases: &AssignedReleases) -> Record {
+/// Simulates successive agent processes in which every action succeeds. Returns the stored record once a process has
+/// nothing left to do.
+fn run_updater_until_idle(mut record: Record, releases: &AssignedReleases) -> Record {
     let mut now = Instant::START;
     loop {
         let launch = Supervisor::new("0.1.0").next_launch(&mut record);
@@ -286,7 +290,7 @@ fn confirm(mut record: Record, releases: &AssignedReleases) -> Record {
     }
 }
 
-/// Voters with names of one letter.
+/// Returns one voter for each letter of `all`. A voter is up unless its letter is in `down`.
 fn voters(all: &str, down: &str) -> Vec<(String, bool)> {
     all.chars().map(|name| (name.into(), !down.contains(name))).collect()
 }
@@ -308,7 +312,7 @@ fn contact(restarts: RestartPermission) -> Option<HubContact> {
 /// The updater of an agent that has just started and staged a release, with a timeout of 10 minutes.
 fn staged_updater(node: NodeFacts) -> Updater {
     let mut updater = Updater::new(node, Launch::default(), Record::default(), at(0));
-    let releases = both(&manifest(5), &[1]);
+    let releases = agent_and_config_releases(&manifest(5), &[1]);
     updater.assign(Assignment { revision: 1, timeout: Duration::from_secs(600), releases }, at(0));
     updater.record_end_of_turn(true, at(0));
     updater.record_staging(Ok(()), at(0));

@@ -4,8 +4,8 @@
 //! fleet apply ──▶ a quorum of hub servers ──▶ the site's leader ──▶ its other servers ──▶ client agents
 //! ```
 //!
-//! Every hop requests chunks by digest and offset, and the digest decides at the end. A file is served only to a site
-//! or node whose own bundle lists it, because a configuration fragment can hold secrets.
+//! At every hop, chunks are requested by digest and offset, and the complete file is verified against its digest. A
+//! file is served only to a site or node whose own bundle lists it, because a configuration fragment can hold secrets.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -26,7 +26,8 @@ use crate::state::State;
 /// The maximum size of a chunk.
 pub const CHUNK_BYTES: usize = 256 << 10;
 
-/// How long a hub keeps a file that no revision of interest lists. The file may belong to an apply in progress.
+/// How long a hub keeps a file that is not in `retained_downloads`. Such a file may belong to an `apply` command that
+/// is still running.
 pub const UNUSED_FILE_GRACE: Duration = Duration::from_secs(6 * 3600);
 
 /// Names the chunk of a file that starts at an offset.
@@ -39,14 +40,15 @@ pub struct ChunkRequest {
     pub offset: u64,
 }
 
-/// Where a server looks for a chunk that another server of its datacenter requests. Variants are only appended.
+/// Where a server looks for a chunk when another server of the same datacenter requests it. New variants must be
+/// appended at the end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ChunkScope {
-    /// In its complete files.
+    /// The server looks only in its complete files.
     Complete,
-    /// In its complete and partial files.
+    /// The server looks in its complete and partial files.
     Partial,
-    /// In its complete files, after downloading the file from the hub if necessary.
+    /// The server looks in its complete files, and first downloads the file from the hub if necessary.
     Hub,
 }
 
@@ -55,18 +57,19 @@ pub enum ChunkScope {
 pub enum ReleaseRequest {
     /// Requests a chunk. The response is a [`ChunkReply`].
     ReleaseChunk(ChunkRequest),
-    /// Asks whether a revision is stable, and whether nodes may restart. The response is a [`Stability`] trailer.
+    /// Asks whether a revision is stable, and whether nodes may restart. The response is a [`RevisionStability`]
+    /// trailer.
     ReleaseRevision(RevisionId),
 }
 
-/// The head of the response to a request for a chunk. `Ok(true)` precedes the chunk, and `Ok(false)` means that the
-/// server is still getting the file, so the request must be repeated.
+/// The header of the response to a chunk request. `Ok(true)` is followed by the chunk. `Ok(false)` means that the
+/// server is still downloading the file, so the request must be repeated.
 pub type ChunkReply = Result<bool, FetchError>;
 
 /// The hub's response to [`ReleaseRequest::ReleaseRevision`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct Stability {
+pub struct RevisionStability {
     /// The result of [`State::is_revision_final`].
     pub is_stable: bool,
     /// Whether the site's nodes may restart for the revision now.
@@ -74,8 +77,8 @@ pub struct Stability {
     pub restarts: RestartPermission,
 }
 
-/// Why a server cannot provide a file. The messages are short, because a site's report truncates them. Variants are
-/// only appended.
+/// Why a server cannot provide a file. The messages are short, because a site's report truncates them. New variants
+/// must be appended at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum FetchError {
     /// No release of the site lists the file.
@@ -120,13 +123,13 @@ impl BlobHasher {
         self.size += chunk.len() as u64;
     }
 
-    /// The reference to all chunks together.
+    /// Returns the reference to the whole content.
     pub fn finish(self) -> BlobRef {
         BlobRef { digest: Digest::finish(self.context), size: self.size }
     }
 }
 
-/// The part whose release an item holds, if any.
+/// If the item holds a release, returns the part that the release is assigned for.
 pub fn part_of_item(kind: ItemKind, name: &str) -> Option<Part> {
     Part::ALL.into_iter().find(|part| kind == ItemKind::Key && part.key() == name)
 }
@@ -151,13 +154,15 @@ impl State {
 
     /// At a hub: the downloads of the releases in a site's bundle.
     pub fn bundle_downloads(&self, items: &Items) -> BTreeSet<BlobRef> {
-        let of_part =
-            |part: Part| Some(self.stored_downloads(part, items.get(&(ItemKind::Key, part.key().to_owned()))?));
+        let of_part = |part: Part| {
+            Some(self.downloads_of_stored_release(part, items.get(&(ItemKind::Key, part.key().to_owned()))?))
+        };
         Part::ALL.into_iter().filter_map(of_part).flatten().collect()
     }
 
-    /// At a hub: the files of the stable revision, of both ends of the latest rollout, and of the newest revision,
-    /// whose rollout may not have started. `None` if one of them cannot be decoded. This decodes those revisions.
+    /// At a hub: the digests of the release files to keep. These files belong to the stable revision, to the old and
+    /// new revisions of the latest rollout, and to the newest revision, whose rollout may not have started. This method
+    /// decodes those revisions, and returns `None` if any of them cannot be decoded.
     pub fn retained_downloads(&self) -> Option<BTreeSet<Digest>> {
         let pinned = self.rollout_head().unwrap_or_default().pinned_revisions();
         let ids: BTreeSet<RevisionId> = pinned.into_iter().chain([newest_revision_id(self)]).collect();
@@ -166,45 +171,46 @@ impl State {
             let revision = self.revision(id)?;
             releases.extend(revision.items().filter_map(|it| Some((part_of_item(it.kind, &it.name)?, it.content))));
         }
-        let downloads = releases.iter().flat_map(|(part, content)| self.stored_downloads(*part, content));
+        let downloads = releases.iter().flat_map(|(part, content)| self.downloads_of_stored_release(*part, content));
         Some(downloads.map(|blob| blob.digest).collect())
     }
 
-    fn stored_downloads(&self, part: Part, content: &BlobRef) -> Vec<BlobRef> {
+    fn downloads_of_stored_release(&self, part: Part, content: &BlobRef) -> Vec<BlobRef> {
         let bytes = (content.size <= SIGNED_RELEASE_BYTES_MAX as u64).then(|| self.blob(content)).flatten();
         part_downloads(part, str::from_utf8(&bytes.unwrap_or_default()).unwrap_or_default())
     }
 
-    /// At a hub: whether a revision is stable, so that no gate can undo it. A restored hub's stable revision may be
-    /// outdated, and does not count.
+    /// At a hub: whether a revision is stable, so that a rollout's health gate cannot undo it. Returns `false` while
+    /// delivery is on hold after a restore, because the restored stable revision may be outdated.
     pub fn is_revision_final(&self, revision: RevisionId) -> bool {
         revision != 0 && self.delivery_hold().is_none() && self.rollout_head().is_some_and(|it| it.stable == revision)
     }
 }
 
-/// Returns the offset at which an upload continues, or `None` unless a quorum has responded. `servers` has an entry for
-/// each server: whether it is a voter, and how many bytes it has stored.
+/// Returns the offset at which an upload continues, or `None` if fewer than a quorum of voters have responded.
+/// `servers` has an entry for each server: whether it is a voter, and how many bytes it has stored (`None` if it has
+/// not responded).
 pub fn upload_offset(servers: &[(bool, Option<u64>)]) -> Option<u64> {
     let voters = || servers.iter().filter(|(is_voter, _)| *is_voter);
     let has_quorum = voters().filter(|(_, stored)| stored.is_some()).count() > voters().count() / 2;
     servers.iter().filter_map(|(_, stored)| *stored).min().filter(|_| has_quorum)
 }
 
-/// Decides when a hub server deletes unused files. A restart starts their grace periods again.
+/// Decides when a hub server deletes unused files. All grace periods start over when the server restarts.
 #[derive(Debug, Default)]
 pub struct Retention {
     deadlines: BTreeMap<Digest, Instant>,
 }
 
 impl Retention {
-    /// Restarts the grace period of a file that an apply is uploading, or has found complete.
+    /// Restarts the grace period of a file that an `apply` command is uploading, or has found to be uploaded already.
     pub fn renew(&mut self, digest: &Digest, now: Instant) {
         if let Some(deadline) = self.deadlines.get_mut(digest) {
             *deadline = now + UNUSED_FILE_GRACE;
         }
     }
 
-    /// Takes all unused files, and returns those whose grace period has ended.
+    /// Given the set of all unused files, returns the files whose grace period has ended.
     pub fn expire(&mut self, unused: &BTreeSet<Digest>, now: Instant) -> BTreeSet<Digest> {
         let deadline = |digest: &Digest| self.deadlines.get(digest).copied().unwrap_or(now + UNUSED_FILE_GRACE);
         let (expired, waiting): (BTreeMap<_, _>, BTreeMap<_, _>) =
@@ -230,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn a_release_key_gives_access_only_to_the_files_of_its_own_part() {
+    fn an_agent_or_config_release_exposes_only_its_own_files_for_download() {
         let manifest = Manifest {
             name: "r1".into(),
             sequence: 1,
@@ -246,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn an_upload_needs_a_quorum_of_voters_and_continues_at_the_shortest_copy() {
+    fn an_upload_needs_a_quorum_of_voters_and_resumes_at_the_lowest_stored_offset() {
         assert_eq!(upload_offset(&[(true, Some(9)), (true, Some(4)), (true, None)]), Some(4));
         assert_eq!(upload_offset(&[(true, Some(9)), (false, Some(2))]), Some(2));
         assert_eq!(upload_offset(&[(true, Some(9)), (true, None), (false, Some(9))]), None);

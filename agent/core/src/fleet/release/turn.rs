@@ -1,7 +1,7 @@
 //! Lets the servers of a site restart for an update one at a time, and only while the others form a quorum.
 //!
-//! The *turn* is a replicated document that names one server. That server deletes it once it has proven its new release,
-//! or has returned to its previous one and caught up with the leader.
+//! The *turn* is a replicated document that names the one server that may restart. That server deletes the document
+//! once it has proven its new release, or once it has returned to its previous release and caught up with the leader.
 
 use std::time::Duration;
 
@@ -13,8 +13,9 @@ use crate::state::tables::{Collection, Document, DocumentOp, Index};
 
 const TURN_ID: &str = "update-turn";
 
-/// How long a server that is down keeps the turn. It may still return to its previous release in this time.
-const ABANDONED_AFTER: Duration = Duration::from_secs(15 * 60);
+/// How long a server keeps the turn while it is down. During this time, the server may still return to its previous
+/// release.
+const DOWN_SERVER_TURN_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
 #[derive(Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -35,28 +36,30 @@ pub enum TurnDecision {
     Take(Vec<DocumentOp>),
     /// Another server has the turn.
     Wait,
-    /// A restart would cost the quorum, because these servers are down.
+    /// The site would lose its quorum during a restart, because the listed servers are down.
     Unsafe(Vec<String>),
 }
 
-/// One server's wait for its turn.
+/// The state of one server while it waits for its turn.
 #[derive(Clone, Debug, Default)]
 pub struct TurnQueue {
-    /// The index of a turn whose server is down, and since when this server has seen that.
+    /// Set while the turn's holder is down. Contains the Raft index at which the holder took the turn, and the time at
+    /// which the local server first saw the holder down.
     stalled: Option<(Index, Instant)>,
 }
 
 impl TurnQueue {
     /// Decides whether `node` may restart. `voters` has the name of each voter, and whether that voter is up.
     ///
-    /// A site with one or two voters has no quorum during any restart, so it needs only all other voters to be up.
+    /// A site with one or two voters loses its quorum during any restart. At such a site, `node` may restart as long as
+    /// all other voters are up.
     pub fn decide(&mut self, state: &State, node: &str, voters: &[(String, bool)], now: Instant) -> TurnDecision {
         let turn = current_turn(state);
         if let Some((holder, index)) = turn.as_ref().filter(|(holder, _)| holder != node) {
             let is_up = voters.iter().any(|(name, is_up)| name == holder && *is_up);
             let stalled = self.stalled.filter(|(seen, _)| seen == index).unwrap_or((*index, now));
             self.stalled = (!is_up).then_some(stalled);
-            if is_up || now < stalled.1 + ABANDONED_AFTER {
+            if is_up || now < stalled.1 + DOWN_SERVER_TURN_TIMEOUT {
                 return TurnDecision::Wait;
             }
         }

@@ -1,4 +1,4 @@
-//! The agent's rules for releases: when to stage, try, confirm or leave one.
+//! The agent's rules for when to stage, try, confirm or abandon a release.
 //!
 //! ```text
 //!             stage, reach the hub,            reach the hub           the revision is stable
@@ -21,8 +21,8 @@ use crate::backoff::Backoff;
 use crate::digest::Digest;
 use crate::fleet::window::RestartPermission;
 
-/// The numbers of failed attempts after which a node waits for another revision: those that the release has certainly
-/// caused, and all of them.
+/// A node stops retrying a release and waits for another revision after `FAULTS_MAX` failures that the release has
+/// certainly caused, or after `ATTEMPTS_MAX` failures of any kind.
 const FAULTS_MAX: u32 = 3;
 const ATTEMPTS_MAX: u32 = 8;
 const ATTEMPT_DELAY_MAX: Duration = Duration::from_secs(4 * 3600);
@@ -31,33 +31,34 @@ const ATTEMPT_DELAY_MAX: Duration = Duration::from_secs(4 * 3600);
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(300));
 
 const TURN_POLL_INTERVAL: Duration = Duration::from_secs(1);
-const TEST_INTERVAL_MAX: Duration = Duration::from_secs(30);
+const HUB_TEST_INTERVAL_MAX: Duration = Duration::from_secs(30);
 
 /// A trial begins only if the node has reached the hub this recently.
 const CONTACT_AGE_MAX: Duration = Duration::from_secs(60);
 
-/// How long after its start a client agent may restart outside the maintenance window, for releases that were assigned
-/// before the start. A till that is off during every window would otherwise never be updated.
-const CATCH_UP_TIME: Duration = Duration::from_secs(300);
+/// For this long after startup, a client agent may restart outside the maintenance window to run releases that were
+/// assigned before the startup. Otherwise, a node that is switched off during every window would never be updated.
+const STARTUP_CATCH_UP_PERIOD: Duration = Duration::from_secs(300);
 
-/// The time that [`timeout_for_servers`] allows a server to restart and to rejoin its site.
-const SERVER_RESTART_TIME: Duration = Duration::from_secs(15);
+/// The time that [`rolling_restart_timeout_min`] allows a server to restart and to rejoin its site.
+const SERVER_RESTART_ALLOWANCE: Duration = Duration::from_secs(15);
 
-/// The longest time that a proven release must run before it is confirmed.
+/// The maximum probation time. A proven release must run for the probation time before it is confirmed.
 const PROBATION_MAX: Duration = Duration::from_secs(60);
 
-/// How long a node runs its last resort before it repairs and tries its confirmed releases again.
-const LAST_RESORT_TIME: Duration = Duration::from_secs(3600);
+/// How long a node runs its last-resort fallback before it repairs its confirmed releases and tries them again.
+const LAST_RESORT_RUN_DURATION: Duration = Duration::from_secs(3600);
 
-fn test_interval(timeout: Duration) -> Duration {
-    (timeout / 10).min(TEST_INTERVAL_MAX)
+fn connection_test_interval(timeout: Duration) -> Duration {
+    (timeout / 10).min(HUB_TEST_INTERVAL_MAX)
 }
 
-/// The shortest timeout, in whole minutes, in which this many servers can restart and prove a release one after the
-/// other. A proof takes up to two test intervals. The download is not included.
-pub fn timeout_for_servers(servers: u32) -> Duration {
+/// The shortest timeout, in whole minutes, that allows a rolling restart of `servers` servers. Each server must restart
+/// and then prove the release by reaching the hub, which takes up to two test intervals. The download time is not
+/// included.
+pub fn rolling_restart_timeout_min(servers: u32) -> Duration {
     let mut timeout = Duration::from_secs(60);
-    while servers * (SERVER_RESTART_TIME + 2 * test_interval(timeout)) > timeout {
+    while servers * (SERVER_RESTART_ALLOWANCE + 2 * connection_test_interval(timeout)) > timeout {
         timeout += Duration::from_secs(60);
     }
     timeout
@@ -70,7 +71,7 @@ struct Obstacle {
     reported_from: Instant,
 }
 
-/// When an action that has failed may be repeated.
+/// The retry schedule of a failed action.
 #[derive(Clone, Copy, Debug)]
 struct Retry {
     at: Instant,
@@ -89,18 +90,19 @@ impl Retry {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum TurnState {
     NotHeld,
-    /// An earlier process may have taken the turn, or a request for it had no clear result.
+    /// The server may have the turn: an earlier process may have taken it, or the result of a request for the turn is
+    /// unknown.
     Unknown,
-    /// The quorum has just been checked. The server must restart before it does anything slow.
+    /// The server has the turn, and has just checked the quorum. The server must restart before it does anything slow.
     Held,
 }
 
-/// The results of this process's tests.
+/// The results of the tests in which this process has tried to reach the hub.
 #[derive(Clone, Copy, Debug, Default)]
 struct Contact {
     /// The time and the result of the last test, if it succeeded.
     last: Option<(Instant, HubContact)>,
-    /// Since when the tests have succeeded, or failed. The start of the process counts as a failure.
+    /// When the tests last switched between succeeding and failing. The start of the process counts as a failed test.
     since: Instant,
     failures: u32,
     next_test: Instant,
@@ -123,15 +125,16 @@ pub struct Updater {
     /// Why the last attempt to store the record has failed.
     store_error: Option<StageError>,
     turn: TurnState,
-    /// The earliest time for the next request about the turn.
+    /// The earliest time for the next request to take or end the turn.
     turn_at: Instant,
     contact: Contact,
-    /// The node ignores the maintenance window before this time. See [`CATCH_UP_TIME`].
+    /// The node ignores the maintenance window before this time. See [`STARTUP_CATCH_UP_PERIOD`].
     catch_up_until: Instant,
     obstacle: Option<Obstacle>,
-    /// The start of the process, or the last failure in this process.
+    /// The time of the last failure in this process, or the start of the process if there was no failure.
     failed_at: Instant,
-    /// The running trial that the restart replaces. It continues if its successor cannot be stored.
+    /// The currently running trial, if a restart into a new trial is pending. The running trial continues if the record
+    /// with the new trial cannot be stored.
     replaced_trial: Option<Trial>,
     must_restart: bool,
 }
@@ -140,7 +143,7 @@ impl Updater {
     /// Creates the updater of an agent that was started with `launch`, and has found `stored` on its disk.
     pub fn new(node: NodeFacts, launch: Launch, stored: Record, now: Instant) -> Updater {
         let mut record = stored.clone();
-        record.yield_to_installed(&node.installed_version);
+        record.drop_superseded_binaries(&node.installed_version);
         if record.trial.as_ref().is_some_and(|trial| trial.selection != launch.selection) {
             record.fail_trial(FailureCause::Uncertain, "was not started, because the data directory was not writable");
         }
@@ -148,7 +151,11 @@ impl Updater {
             turn: if node.is_server { TurnState::Unknown } else { TurnState::NotHeld },
             target: Ok(Candidate::default()),
             contact: Contact { since: now, next_test: now, ..Contact::default() },
-            catch_up_until: if node.is_server || record.failure.is_some() { now } else { now + CATCH_UP_TIME },
+            catch_up_until: if node.is_server || record.failure.is_some() {
+                now
+            } else {
+                now + STARTUP_CATCH_UP_PERIOD
+            },
             node,
             launch,
             record,
@@ -166,7 +173,8 @@ impl Updater {
         }
     }
 
-    /// The record on the disk. The agent must stay within the compatibility of its trial.
+    /// The record on the disk. If the record has a trial, the agent must write no data that is newer than the trial's
+    /// `compatibility` allows.
     pub fn stored_record(&self) -> &Record {
         &self.stored
     }
@@ -197,7 +205,8 @@ impl Updater {
         self.update_failure();
     }
 
-    /// Forgets a failure that no longer matters, and resets its counts if the revision has changed.
+    /// Clears the recorded failure once it is irrelevant. Otherwise, resets the failure's counts if the revision has
+    /// changed.
     fn update_failure(&mut self) {
         let Some(Assignment { revision, .. }) = self.assignment else { return };
         let wanted = self.wanted().clone();
@@ -210,14 +219,15 @@ impl Updater {
         }
     }
 
-    /// Makes a server that has not used its turn at once check the quorum again.
+    /// Marks a held turn as unknown, so that a server that does not restart at once checks the quorum again.
     fn expire_turn(&mut self) {
         if self.turn == TurnState::Held {
             self.turn = TurnState::Unknown;
         }
     }
 
-    /// The releases that the node should run. A node that rejects its assignment leaves an unconfirmed trial.
+    /// The releases that the node should run. If the node rejects its assignment, these are the confirmed releases, so
+    /// any trial ends.
     fn wanted(&self) -> &Selection {
         match (&self.assignment, &self.target) {
             (None, _) => self.record.trial.as_ref().map_or(&self.record.confirmed, |trial| &trial.selection),
@@ -245,7 +255,7 @@ impl Updater {
         }
         let next_test = self.record.trial.as_ref().map(|_| self.contact.next_test);
         if next_test.is_some_and(|at| at <= now) && self.turn != TurnState::Held {
-            return self.test_action();
+            return self.hub_test_action();
         }
         let Some(action) = self.pursue_target(now) else { return self.step(now) };
         self.expire_turn();
@@ -254,7 +264,7 @@ impl Updater {
         Action::Wait([until, next_store, next_test, report].into_iter().flatten().min())
     }
 
-    fn test_action(&self) -> Action {
+    fn hub_test_action(&self) -> Action {
         let needs_own_connection = |trial: &Trial| trial.needs_own_connection && !trial.is_proven;
         Action::Test {
             revision: self.assignment.as_ref().map_or(0, |assignment| assignment.revision),
@@ -274,17 +284,19 @@ impl Updater {
 
     /// Whether the node has staged the wanted releases, and waits for its maintenance window to restart.
     pub fn waits_for_window(&self, now: Instant) -> bool {
-        self.is_staged && *self.wanted() != self.launch.selection && self.next_window_test(now).is_some()
+        self.is_staged
+            && *self.wanted() != self.launch.selection
+            && self.next_maintenance_window_query_at(now).is_some()
     }
 
-    /// When a node that waits for its maintenance window asks the hub again. A return to the confirmed releases never
-    /// waits.
-    fn next_window_test(&self, now: Instant) -> Option<Instant> {
+    /// If the node is waiting for its maintenance window, returns when to query the hub again. A rollback to the
+    /// confirmed releases never waits for the window.
+    fn next_maintenance_window_query_at(&self, now: Instant) -> Option<Instant> {
         let waits = self.is_outside_window() && now >= self.catch_up_until && *self.wanted() != self.record.confirmed;
         self.contact.last.filter(|_| waits).map(|(tested_at, _)| tested_at + self.timeout() / 10)
     }
 
-    /// Whether the tests have failed for the trial's timeout, times `factor`.
+    /// Whether the tests have been failing for at least `factor` times the trial's timeout.
     fn is_cut_off(&self, now: Instant, factor: u32) -> bool {
         self.record.trial.is_some() && self.contact.failures > 1 && now >= self.contact.since + factor * self.timeout()
     }
@@ -292,23 +304,25 @@ impl Updater {
     /// Proves, confirms or abandons the trial.
     fn advance_trial(&mut self, now: Instant) {
         let Some(trial) = &self.record.trial else { return };
-        // A proven server first tries to get its turn, so that an outage of the uplink does not stop all servers at once.
+        // Double the timeout for a server with a proven trial. During the extra time, the server tries to get its turn
+        // to restart, so that an uplink outage does not stop all servers at once.
         if self.is_cut_off(now, if trial.is_proven && self.node.is_server { 2 } else { 1 }) {
             return self.abandon_trial();
         }
         let is_assigned = self.assignment.is_some() && *self.wanted() == trial.selection;
         let Some((tested_at, contact)) = self.contact.last.filter(|_| is_assigned) else { return };
         let contact_time = tested_at.saturating_since(self.contact.since);
-        if trial.is_proven && contact.is_stable && contact_time >= self.probation() {
+        if trial.is_proven && contact.is_stable && contact_time >= self.probation_period() {
             self.record.confirm_trial(&self.node.configured_keys);
-            // The tests of a proven trial do not show whether this server can open its own connection.
+            // Discard the test results, because the tests during a proven trial do not show whether this server can
+            // open its own connection.
             self.contact = Contact { since: now, next_test: now, ..Contact::default() };
-        } else if contact_time >= test_interval(self.timeout()) {
+        } else if contact_time >= connection_test_interval(self.timeout()) {
             self.record.trial.iter_mut().for_each(|trial| (trial.is_proven, trial.starts) = (true, 0));
         }
     }
 
-    fn probation(&self) -> Duration {
+    fn probation_period(&self) -> Duration {
         (self.timeout() / 2).min(PROBATION_MAX)
     }
 
@@ -318,15 +332,16 @@ impl Updater {
         self.must_restart = true;
     }
 
-    /// Takes the next step toward the wanted releases. Returns `None` once it has decided to restart.
+    /// Takes the next step toward the wanted releases. Returns `None` once the updater has decided to restart the
+    /// agent.
     fn pursue_target(&mut self, now: Instant) -> Option<Action> {
         let (is_cut_off, must_end_trial) = (self.is_cut_off(now, 1), self.must_end_trial());
         if !is_cut_off && !must_end_trial {
             if self.assignment.is_none() || *self.wanted() == self.launch.selection {
                 self.obstacle = None;
-                return Some(self.rest(None, now));
+                return Some(self.wait_or_end_turn(None, now));
             }
-            if let Some(action) = self.prepare(now) {
+            if let Some(action) = self.next_action_before_restart(now) {
                 return Some(action);
             }
         }
@@ -348,34 +363,35 @@ impl Updater {
     }
 
     /// Returns what must happen before the node may restart with the wanted releases.
-    fn prepare(&self, now: Instant) -> Option<Action> {
-        match self.next_attempt().map(|at| at.max(self.staging.at).max(self.storing.at)) {
+    fn next_action_before_restart(&self, now: Instant) -> Option<Action> {
+        match self.next_attempt_at().map(|at| at.max(self.staging.at).max(self.storing.at)) {
             Some(at) if at <= now => {}
-            later => return Some(self.rest(later, now)),
+            later => return Some(self.wait_or_end_turn(later, now)),
         }
         if let (Ok(candidate), false) = (&self.target, self.is_staged) {
-            // A download can take hours, in which the other servers need the turn.
-            let ends_turn = self.has_spare_turn() && self.turn_at <= now;
+            // End the turn before staging, because a download can take hours and the other servers need the turn
+            // meanwhile.
+            let ends_turn = self.may_hold_unneeded_turn() && self.turn_at <= now;
             return Some(if ends_turn { Action::EndTurn } else { Action::Stage(Box::new(candidate.clone())) });
         }
-        if let Some(at) = self.next_window_test(now) {
-            return Some(if now < at { self.rest(Some(at), now) } else { self.test_action() });
+        if let Some(at) = self.next_maintenance_window_query_at(now) {
+            return Some(if now < at { self.wait_or_end_turn(Some(at), now) } else { self.hub_test_action() });
         }
         let has_contact = self.contact.last.is_some_and(|(at, _)| now < at + CONTACT_AGE_MAX);
         if has_contact || self.turn == TurnState::Held || *self.wanted() == self.record.confirmed {
             None
         } else if now < self.contact.next_test && self.contact.last.is_none() {
-            Some(self.rest(Some(self.contact.next_test), now))
+            Some(self.wait_or_end_turn(Some(self.contact.next_test), now))
         } else {
-            Some(self.test_action())
+            Some(self.hub_test_action())
         }
     }
 
     /// When the node may try the wanted releases. `None` if it has given up.
-    fn next_attempt(&self) -> Option<Instant> {
+    fn next_attempt_at(&self) -> Option<Instant> {
         match &self.record.failure {
             Some(Failure { attempts, faults, .. }) if *faults >= FAULTS_MAX || *attempts >= ATTEMPTS_MAX => None,
-            _ if *self.wanted() == self.record.confirmed => Some(self.failed_at + LAST_RESORT_TIME),
+            _ if *self.wanted() == self.record.confirmed => Some(self.failed_at + LAST_RESORT_RUN_DURATION),
             Some(Failure { attempts, .. }) => {
                 let backoff = Backoff::new(2 * self.timeout(), ATTEMPT_DELAY_MAX);
                 Some(self.failed_at + backoff.delay_after_doublings(2 * attempts.saturating_sub(1)))
@@ -384,15 +400,17 @@ impl Updater {
         }
     }
 
-    /// Whether this server may have the turn, and runs no unproven trial that still needs it.
-    fn has_spare_turn(&self) -> bool {
+    /// Whether this server might hold the turn without needing it. A server needs the turn while it runs an unproven
+    /// trial.
+    fn may_hold_unneeded_turn(&self) -> bool {
         let is_unproven = self.record.trial.is_some() && !self.stored.trial.as_ref().is_some_and(Trial::is_proven);
         self.turn != TurnState::NotHeld && self.assignment.is_some() && !is_unproven
     }
 
-    /// Waits, but first ends a spare turn.
-    fn rest(&self, until: Option<Instant>, now: Instant) -> Action {
-        match self.has_spare_turn().then_some(self.turn_at) {
+    /// Returns the action that waits until `until`. If this server might hold a turn that it does not need, the server
+    /// ends the turn first.
+    fn wait_or_end_turn(&self, until: Option<Instant>, now: Instant) -> Action {
+        match self.may_hold_unneeded_turn().then_some(self.turn_at) {
             Some(at) if at <= now => Action::EndTurn,
             retry => Action::Wait(until.into_iter().chain(retry).min()),
         }
@@ -437,7 +455,8 @@ impl Updater {
     /// Records the result of [`Action::Test`]. `None` means that the hub did not respond.
     pub fn record_test(&mut self, result: Option<HubContact>, now: Instant) {
         let trial = self.record.trial.as_ref();
-        // A waiting server opens no test connections, so it repeats the test that finds the window open.
+        // While a server waits for the maintenance window, its tests do not open their own connection to the hub. Once
+        // a test finds that the window has started, repeat the test so that it opens such a connection.
         let is_open = result.is_some_and(|contact| contact.restarts == RestartPermission::All);
         if is_open && self.node.is_server && trial.is_none() && self.is_outside_window() {
             self.contact = Contact { since: now, next_test: now, ..Contact::default() };
@@ -448,10 +467,11 @@ impl Updater {
         if result.is_some() != self.contact.last.is_some() {
             self.contact.since = now;
         }
-        // A rollout can take days, so a node that only waits for its end asks rarely.
+        // A rollout can take days, so test less often while the node is only waiting for the rollout to end.
         let is_assigned = trial.is_some_and(|trial| trial.selection == *self.wanted());
         let is_waiting = trial.is_some_and(Trial::is_proven) && result.is_some_and(|it| !it.is_stable || !is_assigned);
-        self.contact.next_test = now + if is_waiting { self.timeout() / 2 } else { test_interval(self.timeout()) };
+        self.contact.next_test =
+            now + if is_waiting { self.timeout() / 2 } else { connection_test_interval(self.timeout()) };
         self.contact.failures = if result.is_some() { 0 } else { self.contact.failures.saturating_add(1) };
         self.contact.last = result.map(|contact| (now, contact));
     }
@@ -483,7 +503,9 @@ impl Updater {
     pub fn record_storing(&mut self, result: Result<(), String>, now: Instant) {
         match result {
             Ok(()) => (self.stored, self.store_error, self.storing) = (self.record.clone(), None, Retry::AT_ONCE),
-            // The supervisor starts a trial only if it can write, so a restart ends one even if it is still stored.
+            // Carry out a pending restart despite the error, unless the failed write contained a new trial. The restart
+            // ends the old trial even if the record on the disk still lists it, because the supervisor starts a trial
+            // only if it can write the record.
             Err(_) if self.must_restart && (self.record.trial.is_none() || self.record.trial == self.stored.trial) => {
                 self.stored = self.record.clone();
             }
@@ -505,7 +527,8 @@ impl Updater {
         let detail = self.problem_detail(now);
         let is_settled = detail.is_some() || runs_wanted && self.stored.trial.as_ref().is_none_or(Trial::is_proven);
         let detail = detail.or_else(|| self.describe_withdrawal(releases));
-        // Other releases make another problem, so that a rollout does not mistake it for an old one.
+        // Include a digest of the assigned releases in the problem name, so that a rollout does not mistake a problem
+        // with new releases for an old problem.
         let name = || {
             let texts = releases.agent.iter().chain(&releases.config).map(String::as_bytes);
             format!("{PROBLEM_PREFIX}{}", &Digest::of_chunks(texts).hex()[..8])
@@ -513,8 +536,9 @@ impl Updater {
         UpdateStatus { revision: *revision, is_settled, problem: detail.map(|detail| (name(), detail)) }
     }
 
-    /// A confirmed release stays when it is withdrawn, but nodes that have not confirmed it drop it. Without a problem,
-    /// a site could run different releases and look healthy.
+    /// Describes a release that this node has confirmed but the hub has withdrawn. This node keeps the release, whereas
+    /// nodes that have not confirmed it drop it. Unless the withdrawal is reported as a problem, a site could look
+    /// healthy while its nodes run different releases.
     fn describe_withdrawal(&self, assigned: &AssignedReleases) -> Option<String> {
         let mut withdrawn = Part::ALL.into_iter().filter(|part| assigned.get(*part).is_none());
         let release = withdrawn.find_map(|part| self.record.confirmed.get(part).as_ref())?;
@@ -533,7 +557,7 @@ impl Updater {
             (_, _, _, LaunchMode::LastResort(reason)) if *wanted == self.record.confirmed => reason,
             _ => return None,
         };
-        let outlook = match (wanted == running, self.next_attempt()) {
+        let outlook = match (wanted == running, self.next_attempt_at()) {
             (true, _) => "is trying it again".to_owned(),
             (false, Some(_)) => format!("runs {}", running.title()),
             (false, None) => format!("runs {} until the next revision", running.title()),

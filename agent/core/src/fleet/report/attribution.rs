@@ -1,8 +1,9 @@
 //! Decides which problems of a site started with its applied revision.
 //!
-//! A new problem is attributed to the revision for 10 minutes after the revision has started somewhere at the site:
-//! after the site has applied it, after the live nodes have converged, and after each return of a node that has been
-//! absent since then. A failed node is never attributed, because a report cannot tell a crash from a power switch.
+//! A new problem is attributed to the revision if it appears within 10 minutes after the revision starts to run
+//! somewhere at the site. Three events count as such a start: the site applies the revision, the live nodes converge,
+//! or a node returns that has been absent since the revision was applied. A node failure is never attributed, because a
+//! report cannot distinguish a crashed node from one that was switched off.
 
 use std::collections::BTreeSet;
 
@@ -17,15 +18,16 @@ use crate::state::tables::UnixMs;
 /// The time after a revision has started during which a new failure is attributed to that revision.
 pub(super) const ATTRIBUTION_WINDOW_MS: u64 = 10 * 60 * 1000;
 
-/// The maximum number of suspended problems of one site.
+/// The maximum number of suspended problems per site. A problem is suspended when it disappears from the report
+/// together with its node.
 const SUSPENDED_MAX: usize = 8;
 
 /// How long a problem stays suspended after its node has left the site.
 const SUSPENSION_MS_MAX: u64 = 7 * 24 * 60 * 60 * 1000;
 
-/// How long a problem must have lasted to count as established. A check often fails while its node shuts down, and
-/// the report that the node has left can take 5 minutes.
-const ESTABLISHED_AFTER_MS: u64 = 10 * 60 * 1000;
+/// How long a problem must have lasted to count as established. A more recent problem may be the result of a shutdown:
+/// a check often fails while its node shuts down, and the node's departure can take 5 minutes to be reported.
+const ESTABLISHED_PROBLEM_AGE_MS: u64 = 10 * 60 * 1000;
 
 /// What the hub has concluded from the successive reports of a site.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,7 +42,9 @@ pub struct Attribution {
     /// The nodes that have been listed as failed ever since the site applied the revision.
     #[serde(skip_serializing_if = "is_default")]
     awaited_nodes: BTreeSet<String>,
-    /// Whether the site has reported ever since that affected nodes are absent. This includes nodes that have left.
+    /// Whether the site has reported the revision as untested ever since the site converged on that revision, for
+    /// example because some affected nodes are absent. Nodes that have left count as absent. Until the site converges,
+    /// this field follows the latest report.
     #[serde(skip_serializing_if = "is_default")]
     is_untested: bool,
     /// The attributed problems: the fingerprint of each, and when it started.
@@ -50,13 +54,15 @@ pub struct Attribution {
     suspended: Vec<SuspendedProblem>,
 }
 
-/// A problem that left the report together with its node. If it returns with the node, it is not a new problem.
+/// A problem that disappeared from the report because its node became absent. If the problem reappears when the node
+/// returns, it does not count as new.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct SuspendedProblem {
     problem: Problem,
     since_ms: UnixMs,
-    /// The revision under which the problem was established, as long as its node has not returned.
+    /// The applied revision in the last report that listed the problem. Set only if the problem had lasted for
+    /// `ESTABLISHED_PROBLEM_AGE_MS`, and cleared once the problem's node has returned.
     #[serde(default, skip_serializing_if = "is_default")]
     established_under: Option<RevisionId>,
 }
@@ -101,7 +107,7 @@ impl Attribution {
                 (next.is_starting, next.window_end_ms) = (true, now_ms + ATTRIBUTION_WINDOW_MS);
             }
         }
-        if next.observe_starts(before, report) {
+        if next.track_nodes_starting_revision(before, report) {
             next.window_end_ms = now_ms + ATTRIBUTION_WINDOW_MS;
         }
         if now_ms < next.window_end_ms {
@@ -114,8 +120,9 @@ impl Attribution {
         next
     }
 
-    /// Updates the nodes that have yet to run the revision. Returns whether any node has just started it.
-    fn observe_starts(&mut self, before: &Report, report: &Report) -> bool {
+    /// Updates the record of which nodes have yet to run the revision. Returns whether any node has just started to run
+    /// the revision.
+    fn track_nodes_starting_revision(&mut self, before: &Report, report: &Report) -> bool {
         let has_started_test = self.is_untested && report.details.untested != before.details.untested;
         self.is_untested = (self.is_starting || self.is_untested) && report.details.untested.is_some();
         if self.is_starting {
@@ -146,14 +153,16 @@ impl Attribution {
             !report.lists(problem) && (is_recent || report.has_absent_node(&problem.node))
         });
         let before = &previous.report;
-        // A site of version 0.7 does not list a node that shuts down gracefully, but its services leave the catalog.
+        // Also treat a drop in the number of service instances as a node's departure. A site of version 0.7 does not
+        // report a node that shuts down gracefully, but the node's services leave the catalog.
         let has_lost_instances = report.instance_count() < before.instance_count();
         let ended = before.faults().filter(|it| it.kind != ProblemKind::Node && !report.lists(it));
         let suspended = ended.filter(|problem| has_lost_instances || report.has_absent_node(&problem.node));
         for problem in suspended {
             let cause = Cause::of(problem);
             let onset = previous.onsets.iter().find(|onset| onset.cause == cause);
-            let has_lasted = onset.is_some_and(|onset| now_ms.saturating_sub(onset.since_ms) >= ESTABLISHED_AFTER_MS);
+            let has_lasted =
+                onset.is_some_and(|onset| now_ms.saturating_sub(onset.since_ms) >= ESTABLISHED_PROBLEM_AGE_MS);
             let established_under = (has_lasted && report.has_absent_node(&problem.node)).then_some(before.applied);
             self.suspended.push(SuspendedProblem { problem: problem.clone(), since_ms: now_ms, established_under });
         }
@@ -166,8 +175,8 @@ impl Attribution {
         problems.filter(|problem| report.has_failed_node(&problem.node))
     }
 
-    /// The established problems that absent nodes had under the revision `stable` or an earlier one. A later revision
-    /// has been undone, and may have caused the problem.
+    /// The long-lasting problems that absent nodes had while the site ran the revision `stable` or an earlier revision.
+    /// Problems from a later revision are omitted, because that revision has been undone and may have caused them.
     pub fn problems_of_absent_nodes(&self, stable: RevisionId) -> impl Iterator<Item = &Problem> {
         let established =
             self.suspended.iter().filter(move |it| it.established_under.is_some_and(|under| under <= stable));

@@ -18,15 +18,16 @@ pub struct SiteFacts<'a> {
     pub applied: RevisionId,
     /// The revision that the site has rejected.
     pub rejected: Option<RejectedRevision>,
-    /// The gossip members that have not left. Take this list before the state snapshot, so that the snapshot has the
-    /// check results of every settled node.
+    /// The gossip members that have not left. The caller must read this list before taking the state snapshot, so that
+    /// the snapshot has the check results of every settled node.
     pub nodes: &'a BTreeMap<String, NodeState>,
     /// Whether the applied revision has a definition for a node.
     pub has_definitions: &'a dyn Fn(&str) -> bool,
     /// The site's `wan.hub_policy`. The report counts, but does not list, the services and problems that the hub may
     /// not read.
     pub hub_policy: Option<&'a Permissions>,
-    /// The leader's node name. Set only while any caller can get a management token with `acl bootstrap`.
+    /// The leader's node name, if any caller can currently get a management token with `acl bootstrap`. Otherwise
+    /// `None`.
     pub open_to_bootstrap: Option<&'a str>,
 }
 

@@ -144,7 +144,8 @@ impl CauseGroup<'_> {
         format!("{} at {count} site{}{since}", self.description(), if count == 1 { "" } else { "s" })
     }
 
-    /// Describes the cause. A site reports a revision that it has reverted as rejected too, so the two share a cause.
+    /// Describes the cause. A site also reports a reverted revision as rejected, so reverts and rejections of one
+    /// revision have the same cause.
     fn description(&self) -> String {
         let Cause { kind, name } = self.cause;
         let reports = self.sites.iter().filter_map(|site| site.last_report());

@@ -22,15 +22,17 @@ pub struct Details {
     /// Whether the site returns to its previous revision by itself if a new revision cuts its uplink.
     #[serde(skip_serializing_if = "is_default")]
     pub can_revert: bool,
-    /// A short digest of the applied items, which a new label can change without a new revision. The hub compares it
-    /// with the digest in the previous report, and with the items that it would send.
+    /// A short digest of the applied items. A change of the site's labels can change these items even if the revision
+    /// stays the same. The hub compares this digest with the digest in the previous report, and with the digest of the
+    /// items that the hub would send.
     #[serde(skip_serializing_if = "is_default")]
     pub bundle: String,
-    /// The site's current target revision, if the site has reverted that revision. The report's `rejected` field then
-    /// names the revision too, for a hub of version 0.7.
+    /// The site's current target revision, if the site has reverted that revision. The report then also names the
+    /// revision in `rejected`, because a hub of version 0.7 does not know the `reverted` field.
     #[serde(skip_serializing_if = "is_default")]
     pub reverted: Option<RevertedRevision>,
-    /// A revert that no longer keeps the site from its target, for example because the hub has undone the revision.
+    /// An earlier revert, which no longer prevents the site from running its target revision. For example, the hub may
+    /// have undone the reverted revision.
     #[serde(skip_serializing_if = "is_default")]
     pub earlier_revert: Option<RevertedRevision>,
     /// The limits that the site applies to a revision. An update omits them unless they have changed.
@@ -39,15 +41,16 @@ pub struct Details {
     /// Why no running node has tested the applied revision.
     #[serde(skip_serializing_if = "is_default")]
     pub untested: Option<Untested>,
-    /// Describes a failure, such as `pos is failing`, if a definition that the applied revision affects works on none of
-    /// its running nodes. Never set together with `untested`, so the two share their room in the size limit.
+    /// Describes a failure, such as `pos is failing`. Set if the applied revision affects a definition, and that
+    /// definition works on none of its running nodes. This field and `untested` are never both set, so the size limit
+    /// needs to allow for only one of them.
     #[serde(skip_serializing_if = "is_default")]
     pub failing_change: Option<String>,
     /// The failed nodes, by their relation to the applied revision.
     #[serde(skip_serializing_if = "is_default")]
     pub failed_nodes: FailedNodes,
-    /// Whether a node is not running, and no similar node is running either. Such a site may be unable to test the next
-    /// revision.
+    /// Whether the site has a node that is not running and for which no similar node is running. Such a site may be
+    /// unable to test the next revision.
     #[serde(skip_serializing_if = "is_default")]
     pub has_absent_nodes: bool,
     /// The node selectors that the applied revision affects, and that match no running node.
@@ -59,13 +62,14 @@ pub struct Details {
     /// The names and metadata of the site's nodes. An update omits them unless they have changed.
     #[serde(skip_serializing_if = "is_default")]
     pub node_labels: Option<Arc<NodeLabels>>,
-    /// The seconds between the keepalives of the site's connection. An update omits them unless they have changed.
+    /// The keepalive interval of the site's connection, in seconds. An update omits the interval unless it has changed.
     #[serde(rename = "KeepAlive", skip_serializing_if = "is_default")]
     pub keep_alive_s: Option<u16>,
 }
 
 impl Details {
-    /// Whether the site may have applied these items. Always true for a site of version 0.7, which reports no digest.
+    /// Whether the digest that the site reported matches `items`. Always true for a site of version 0.7, which reports
+    /// no digest.
     pub fn matches_items(&self, items: Digest) -> bool {
         items.hex().starts_with(&self.bundle)
     }

@@ -1,4 +1,4 @@
-//! The sites that fail after a rollout has ended, when no gate watches them anymore.
+//! Finds the sites that fail after a rollout has ended. The rollout's gates do not detect these failures.
 
 use super::attribution::ATTRIBUTION_WINDOW_MS;
 use super::{Cause, CauseKind, SiteState, StoredReport};
@@ -15,8 +15,8 @@ pub struct LateFailure<'a> {
     pub reason: String,
 }
 
-/// Lists the sites that have failed since `rollout` was completed. A site stays listed while it is offline. Earlier
-/// failures are omitted, because the rollout's gates have tolerated them.
+/// Lists the sites that have failed since `rollout` was completed. A site stays listed while it is offline. Failures
+/// from before the completion are omitted, because the rollout's health gates have tolerated them.
 pub fn late_failures<'a>(rollout: &Rollout, sites: &'a [SiteState]) -> Vec<LateFailure<'a>> {
     if rollout.phase != Phase::Complete {
         return Vec::new();
@@ -25,17 +25,17 @@ pub fn late_failures<'a>(rollout: &Rollout, sites: &'a [SiteState]) -> Vec<LateF
     let failure = |site: &'a SiteState| {
         let stored = site.report.as_ref()?;
         let reason = if stored.report.applied == rollout.to {
-            new_problem(stored, completed_ms).or_else(|| lost_connection(site, stored, completed_ms))
+            describe_new_problem(stored, completed_ms).or_else(|| describe_lost_connection(site, stored, completed_ms))
         } else {
-            refusal(stored, rollout.to, completed_ms)
+            describe_rejection_or_revert(stored, rollout.to, completed_ms)
         };
         Some(LateFailure { site: &site.name, reason: reason? })
     };
     sites.iter().filter_map(failure).collect()
 }
 
-/// Lists the sites that keep the revision of an undone `rollout`, because they have rejected the previous revision or
-/// the hub withholds it.
+/// Lists the sites that still run the revision of an undone `rollout`. Either such a site has rejected the previous
+/// revision, or the hub withholds the previous revision from the site.
 pub fn undo_failures<'a>(rollout: &Rollout, sites: &'a [SiteState]) -> Vec<LateFailure<'a>> {
     let failure = |site: &'a SiteState| {
         let report = site.last_report().filter(|report| report.applied == rollout.to)?;
@@ -45,7 +45,7 @@ pub fn undo_failures<'a>(rollout: &Rollout, sites: &'a [SiteState]) -> Vec<LateF
     sites.iter().filter_map(failure).collect()
 }
 
-fn new_problem(stored: &StoredReport, completed_ms: UnixMs) -> Option<String> {
+fn describe_new_problem(stored: &StoredReport, completed_ms: UnixMs) -> Option<String> {
     let StoredReport { report, attribution, .. } = stored;
     let mut problems = report.problems.iter().chain(attribution.problems_of_failed_nodes(report));
     let problem = problems.find(|problem| attribution.attributed_since_ms(problem) >= Some(completed_ms))?;
@@ -54,9 +54,9 @@ fn new_problem(stored: &StoredReport, completed_ms: UnixMs) -> Option<String> {
     Some(format!("{}{node}{detail}", Cause::of(problem).description()))
 }
 
-/// Describes a site that went offline right after it applied the revision. A site that can revert is not judged by its
-/// silence: if the revision is the cause, the site returns and says so.
-fn lost_connection(site: &SiteState, stored: &StoredReport, completed_ms: UnixMs) -> Option<String> {
+/// Describes a site that went offline right after it applied the revision. Sites that can revert are excluded: if the
+/// revision caused the disconnect, such a site reconnects and reports the revert.
+fn describe_lost_connection(site: &SiteState, stored: &StoredReport, completed_ms: UnixMs) -> Option<String> {
     let applied_ms = stored.applied_ms.filter(|applied_ms| *applied_ms >= completed_ms)?;
     let has_followed = site.record.offline_since_ms?.checked_sub(applied_ms)? < ATTRIBUTION_WINDOW_MS;
     (has_followed && site.connection.is_none() && !stored.report.details.can_revert)
@@ -64,7 +64,7 @@ fn lost_connection(site: &SiteState, stored: &StoredReport, completed_ms: UnixMs
 }
 
 /// Describes a site that has rejected or reverted the revision.
-fn refusal(stored: &StoredReport, revision: RevisionId, completed_ms: UnixMs) -> Option<String> {
+fn describe_rejection_or_revert(stored: &StoredReport, revision: RevisionId, completed_ms: UnixMs) -> Option<String> {
     let rejected = stored.report.rejected.as_ref().filter(|rejected| rejected.revision == revision)?;
     stored.onsets.iter().find(|onset| onset.cause.kind == CauseKind::Revision && onset.since_ms >= completed_ms)?;
     Some(match &stored.report.details.reverted {

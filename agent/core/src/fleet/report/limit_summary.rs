@@ -1,7 +1,7 @@
 //! What a site tells its hub about the limits that it applies to a revision, so that a plan can predict a rejection.
 //!
-//! Each part is either complete or absent, and an absent part permits everything. A summary that omits parts therefore
-//! never predicts a rejection that would not happen.
+//! Each part of the summary is either complete or absent, and an absent part permits everything. Omitting a part can
+//! therefore never cause a plan to predict a rejection wrongly.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -53,8 +53,9 @@ pub struct LimitSummary {
 impl LimitSummary {
     /// Returns the parts that the node `node` may send to its hub, within the size limit.
     ///
-    /// A hub that may not read the node's configuration learns only what `wan.hub_policy` grants to it. The names in
-    /// `deny` rules stay hidden too, which makes the reported policy wider than the real one.
+    /// If the hub lacks permission to read the node's configuration, the summary contains only the permissions that
+    /// `wan.hub_policy` grants to the hub. The `deny` rules are also omitted, to hide the names in them, so the
+    /// reported policy is more permissive than the real policy.
     #[must_use]
     pub fn for_hub(mut self, node: &str) -> LimitSummary {
         if let Some(mut rules) = self.hub_policy.take() {
@@ -158,13 +159,13 @@ mod tests {
     }
 
     #[test]
-    fn a_command_list_that_is_too_large_for_the_summary_is_omitted_entirely() {
+    fn a_command_list_is_omitted_entirely_if_it_is_too_large_for_the_summary() {
         assert_eq!(summary(5, None).for_hub("box"), summary(5, None));
         assert_eq!(summary(500, None).for_hub("box"), LimitSummary { commands: None, ..summary(0, None) });
     }
 
     #[test]
-    fn a_hub_without_agent_read_permission_sees_only_its_own_grants() {
+    fn the_summary_shows_a_hub_only_its_own_grants_unless_the_hub_has_agent_read_permission() {
         let grants = r#"key_prefix "" { policy = "write" }"#;
         let policy = format!(r#"{grants} key_prefix "merger/" {{ policy = "deny" }}"#);
         let expected = LimitSummary { hub_policy: summary(0, Some(grants)).hub_policy, ..LimitSummary::default() };

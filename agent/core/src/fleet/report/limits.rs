@@ -55,8 +55,8 @@ impl Problem {
         clean(&mut self.detail, DETAIL_BYTES_MAX);
     }
 
-    /// Returns the bytes reserved for the problem in a report. Assumes the longest detail, so that a change of check
-    /// output never changes which problems are listed.
+    /// Returns the bytes reserved for the problem in a report. Counts the `detail` text at its maximum length, so that
+    /// a change of check output never changes which problems are listed.
     fn reserved_bytes(&self) -> usize {
         self.node.len() + self.service.len() + self.name.len() + DETAIL_BYTES_MAX + PROBLEM_OVERHEAD_BYTES
     }

@@ -43,7 +43,7 @@ impl SiteStatus {
     }
 }
 
-/// The details of a site connection, shared among all local servers.
+/// The details of a site connection. All servers of the local datacenter share this information.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConnectionDetails {
     /// The local server that holds the connection.
@@ -65,8 +65,8 @@ pub struct ConnectionDetails {
 }
 
 impl ConnectionDetails {
-    /// Whether this connection must close if `other` is a working connection from the same site. Both servers reach the
-    /// same decision: the server whose name sorts earlier keeps its connection.
+    /// Whether this connection must close if `other` is a working connection from the same site. The two servers that
+    /// hold the connections reach the same decision: the server whose name sorts earlier keeps its connection.
     pub fn must_close_in_favor_of(&self, other: &ConnectionDetails) -> bool {
         other.holder < self.holder
     }
@@ -85,7 +85,7 @@ pub struct SiteState {
     pub desired: Option<RevisionId>,
     /// The last report of the current device.
     pub report: Option<StoredReport>,
-    /// Whether the site still has the items of its former labels. See [`super::RelabeledSites`].
+    /// Whether the site still has the items that its former labels selected. See [`super::RelabeledSites`].
     pub has_outdated_items: bool,
 }
 
@@ -122,7 +122,8 @@ impl SiteState {
         if is_live { self.health() } else { Health::Unknown }
     }
 
-    /// Whether the site has not reported that it applied its desired revision, with the items that its labels select.
+    /// Whether the site has yet to report that it has applied its desired revision. A site is also behind if it still
+    /// has the items that its former labels selected.
     pub fn is_behind_desired_revision(&self) -> bool {
         let applied = self.last_report().map_or(0, |report| report.applied);
         let rejected = self.last_report().and_then(|report| Some(report.rejected.as_ref()?.revision));

@@ -51,7 +51,7 @@ pub use limit_summary::{LimitGroup, LimitSummary, SummaryPool};
 pub use limits::{InvalidReport, REPORT_BYTES_MAX};
 pub use listing::{ConnectionDetails, SiteQuery, SiteState, SiteStatus};
 pub use nodes::{NodeMessage, NodeState, NodeStatus, NodeStatuses};
-pub use notice::{FILE_KEPT, FILE_RESTORED};
+pub use notice::{FILE_KEPT_NOTICE, FILE_RESTORED_NOTICE};
 pub use pacing::{Pacer, Step};
 pub use relabeling::RelabeledSites;
 pub use stored::{Onset, SavedReport, StoredReport};
@@ -125,8 +125,8 @@ pub struct RejectedRevision {
 pub struct Report {
     /// The revision in the site's Raft log.
     pub applied: RevisionId,
-    /// Whether every live node runs the applied revision, and this report includes the first results of that revision's
-    /// checks and templates.
+    /// True while every live node runs the applied revision and this report includes the first results of that
+    /// revision's checks and templates.
     pub converged: bool,
     /// The site's current target revision, if the site has rejected that revision.
     pub rejected: Option<RejectedRevision>,
@@ -140,7 +140,7 @@ pub struct Report {
     pub service_count: u32,
     /// The number of critical checks, excluding checks in maintenance mode.
     pub checks_critical: u32,
-    /// The parts that version 0.7 lacks. postcard omits them: see [`ReportUpdate::trailer`].
+    /// The parts of the report that version 0.7 lacks. The postcard encoding omits them: see [`ReportUpdate::trailer`].
     #[serde(default, with = "trailer::json_only", skip_serializing_if = "trailer::is_default")]
     pub details: Details,
 }

@@ -1,24 +1,24 @@
-//! Notices: problems that tell the hub about an event which is over. A rollout never blames them on a revision.
+//! A notice is a problem that only informs the hub of a past event. A rollout never attributes a notice to a revision.
 //!
-//! A [`Problem`] can gain no field, so a notice is recognized by its fixed detail.
+//! No field can be added to [`Problem`], so a notice is recognized by the fixed text in its `detail` field.
 
 use super::{Problem, ProblemKind, Report};
 
 /// The notice that a node has restored a rendered file.
-pub const FILE_RESTORED: &str = "the file was changed or deleted on this node, and has been restored";
+pub const FILE_RESTORED_NOTICE: &str = "the file was changed or deleted on this node, and has been restored";
 
-/// The notice that a node could not take back a rendered file.
-pub const FILE_KEPT: &str = "the hub no longer assigns the file, but it stays, because it was changed on this node or its \
+/// The notice that a node has left a rendered file in place, although the hub no longer assigns the file.
+pub const FILE_KEPT_NOTICE: &str = "the hub no longer assigns the file, but it stays, because it was changed on this node or its \
     original is unknown";
 
 impl Problem {
     /// Whether the problem is only a notice.
     pub fn is_notice(&self) -> bool {
-        self.kind == ProblemKind::Template && [FILE_RESTORED, FILE_KEPT].contains(&self.detail.as_str())
+        self.kind == ProblemKind::Template && [FILE_RESTORED_NOTICE, FILE_KEPT_NOTICE].contains(&self.detail.as_str())
     }
 
-    /// Whether two problems are about the same failure. A notice differs from an error, and from another notice, about
-    /// the same file.
+    /// Whether two problems describe the same failure. If either problem is a notice, the `detail` texts must also
+    /// match, so a notice differs from an error or another notice about the same file.
     pub(super) fn is_same_as(&self, other: &Problem) -> bool {
         let has_notice = self.is_notice() || other.is_notice();
         self.identity() == other.identity() && (!has_notice || self.detail == other.detail)

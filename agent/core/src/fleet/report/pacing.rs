@@ -1,8 +1,9 @@
 //! Decides when a site sends its report on one connection.
 //!
-//! Changes are sent at most every 10 seconds. Every report adds to a debt that decreases over time, and the interval
-//! doubles as the debt grows, so a flapping check costs one report in 5 minutes. The progress of a revision is sent at
-//! once, and a problem that is new to the hub does not wait for the longer interval.
+//! Changes are sent at most every 10 seconds. The backoff is based on a *debt*: a duration that grows with every report
+//! and shrinks as time passes. The interval between reports doubles as the debt grows, so a flapping check causes only
+//! one report in 5 minutes. The progress of a revision is sent at once, and a problem that is new to the hub skips the
+//! backoff.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,17 +16,18 @@ use crate::token_bucket::{Rate, TokenBucket};
 const INTERVAL_MIN: Duration = Duration::from_secs(10);
 const INTERVAL_MAX: Duration = Duration::from_secs(300);
 
-/// The debt that one report adds. The interval grows only while reports are less than this duration apart on average.
+/// The debt that one report adds. The interval between reports grows only while the site averages more than one report
+/// per this duration.
 const DEBT_PER_REPORT: Duration = Duration::from_secs(600);
 
-/// The debt, counted in reports, above which the interval doubles with each report. `DEBT_REPORTS_MAX` is the maximum
-/// debt, also counted in reports.
+/// Once the debt exceeds the debt of `DEBT_REPORTS_BEFORE_BACKOFF` reports, each further report doubles the interval.
+/// The debt is capped at the debt of `DEBT_REPORTS_MAX` reports.
 const DEBT_REPORTS_BEFORE_BACKOFF: u32 = 2;
 const DEBT_REPORTS_MAX: u32 = 8;
 
 /// The rate limit on reports that skip the backoff. Without it, a node in a crash loop or checks with changing IDs
 /// would defeat the backoff. Reports of a new revision are exempt.
-const BACKOFF_EXCEPTION_RATE: Rate = Rate { per_second: 1.0 / 1800.0, burst: 8.0 };
+const BACKOFF_BYPASS_RATE: Rate = Rate { per_second: 1.0 / 1800.0, burst: 8.0 };
 
 /// The maximum number of problems that are remembered as recently sent.
 const RECENT_PROBLEMS_MAX: usize = 256;
@@ -58,7 +60,8 @@ pub struct Pacer {
     awaits_first_problem: bool,
 }
 
-/// A notice keeps its detail, which distinguishes it from an error of the same template.
+/// Returns the problem with an empty `detail`. A notice is returned unchanged, because its `detail` distinguishes it
+/// from an error of the same template.
 fn without_detail(problem: &Problem) -> Problem {
     if problem.is_notice() { problem.clone() } else { Problem { detail: String::new(), ..problem.clone() } }
 }
@@ -80,7 +83,8 @@ fn has_revision_changed(report: &Report, sent: &Report) -> bool {
     report.applied != sent.applied || rejected(report) != rejected(sent) || reverted(report) != reverted(sent)
 }
 
-/// Whether the site has started or stopped testing its revision, or being able to test the next one.
+/// Whether the site has started or stopped testing its revision, or whether its ability to test the next revision has
+/// changed.
 fn has_evidence_changed(report: &Report, sent: &Report) -> bool {
     report.converged != sent.converged
         || report.details.untested != sent.details.untested
@@ -107,9 +111,9 @@ impl Pacer {
         let is_prompt = has_evidence_changed(&report, sent) || has_new_problem && self.awaits_first_problem;
         let (earliest, paced) = (self.sent_at + INTERVAL_MIN, self.sent_at + self.interval());
         let is_exception = is_prompt || has_new_problem && now >= earliest;
-        if now >= paced || is_exception && self.exceptions.try_take(BACKOFF_EXCEPTION_RATE, now) {
-            // Two kinds of early report add no debt and count only against `BACKOFF_EXCEPTION_RATE`: a change of
-            // evidence, and the first problem after convergence.
+        if now >= paced || is_exception && self.exceptions.try_take(BACKOFF_BYPASS_RATE, now) {
+            // Two kinds of early report are limited only by `BACKOFF_BYPASS_RATE`, and do not increase the debt: a
+            // report for which `has_evidence_changed` is true, and the report of the first problem after convergence.
             if !is_prompt || now >= paced {
                 self.debt = (self.debt_at(now) + DEBT_PER_REPORT).min(DEBT_PER_REPORT * DEBT_REPORTS_MAX);
                 self.sent_at = now;
@@ -119,7 +123,8 @@ impl Pacer {
         Step::Wait(if has_new_problem && now < earliest { earliest } else { paced })
     }
 
-    /// Records `report` as sent and returns its delta. Ignores the pacing, which is right when the hub asks for a report.
+    /// Records `report` as sent and returns its delta. Ignores the pacing, which is right when the hub asks for a
+    /// report.
     pub fn send(&mut self, now: Instant, report: Report) -> Delta {
         let sent = self.sent.take().unwrap_or_default();
         let is_new_revision = has_revision_changed(&report, &sent);

@@ -1,8 +1,8 @@
-//! Finds the sites that run their desired revision, but with the items of their former labels.
+//! Finds the sites that run their desired revision, but still have the items that their former labels selected.
 //!
-//! A stored report records the labels with which the site got its bundle. Bundles are computed only for a site whose
-//! labels differ from those, and only once. If a hub restarts before it has saved those labels, the digest in the
-//! site's report takes their place.
+//! A stored report records the labels that the site had when it got its bundle. The hub computes and compares bundles
+//! only if the site's current labels differ from the recorded labels, and it caches the result. If the hub restarts
+//! before it has saved the recorded labels, it compares against the digest in the site's report instead.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,7 +24,8 @@ enum AppliedItems {
 }
 
 impl AppliedItems {
-    /// Returns `None` if the items are known to belong to the `current` labels, or if nothing is known about them.
+    /// Returns what `stored` says about the applied items. Returns `None` if the items are known to belong to the
+    /// `current` labels, or if nothing is known about the items.
     fn of(stored: &StoredReport, current: &Labels) -> Option<AppliedItems> {
         let digest = &stored.report.details.bundle;
         match &stored.labels {
@@ -46,12 +47,13 @@ struct Comparison {
 #[derive(Default)]
 pub struct RelabeledSites {
     comparisons: BTreeMap<String, Comparison>,
-    /// The revision of the latest comparison, which is slow to decode.
+    /// The revision that the latest comparison used. It is cached, because decoding a revision is slow.
     decoded: Option<Revision>,
 }
 
 impl RelabeledSites {
-    /// Whether the site has applied its desired revision, and its current labels select other items of that revision.
+    /// Whether the site has applied its desired revision, but its current labels select different items than the site
+    /// has applied.
     pub fn has_outdated_items(&mut self, state: &State, site: &SiteState) -> bool {
         let (name, after) = (&site.name, &site.record.labels);
         let stored = site.report.as_ref().filter(|stored| site.desired == Some(stored.report.applied));

@@ -1,4 +1,4 @@
-//! Adds to a report what the site has found out about its latest bundle.
+//! Adds the site's latest revert to a report. Also adds a problem if the applied bundle blocks connections to the hub.
 
 use super::{Details, Problem, ProblemKind, RejectedRevision, Report, RevertedRevision};
 use crate::fleet::applied::confirmation::Revert;
@@ -11,8 +11,8 @@ impl Details {
 }
 
 impl Report {
-    /// Adds the site's latest revert, and a problem if the applied bundle keeps `blocked_leader` from opening new
-    /// connections to the hub.
+    /// Adds the site's latest revert to the report. Also adds a problem if `blocked_leader` is set, which means that
+    /// the applied bundle prevents that node from opening new connections to the hub.
     pub fn with_revert_status(mut self, revert: Option<&Revert>, blocked_leader: Option<&str>) -> Report {
         self.details.can_revert = true;
         if let Some(revert) = revert {

@@ -20,14 +20,16 @@ use crate::state::tables::{Collection, Document, DocumentOp, UnixMs};
 
 const PREFIX: &str = "report/";
 
-/// The maximum size of a stored report's trailer. A hub server of version 0.7 accepts 32 KiB for both together.
+/// The maximum size of a stored report's trailer. A hub server of version 0.7 accepts 32 KiB for the report and its
+/// trailer together.
 const TRAILER_BYTES_MAX: usize = 16 << 10;
 
 /// The minimum times between two writes of one site's report: while the site is online, and while it is offline.
 const ONLINE_WRITE_INTERVAL_MS: u64 = 60 * 60 * 1000;
 const OFFLINE_WRITE_INTERVAL_MS: u64 = 10 * 60 * 1000;
 
-/// The number of consecutive revision or health changes that are written at once. Later writes wait for `BACKOFF`.
+/// The number of consecutive revision or health changes that are written without delay. Later writes wait for
+/// `BACKOFF`.
 const URGENT_WRITES_BEFORE_BACKOFF: u32 = 3;
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(4 * 60), Duration::from_millis(ONLINE_WRITE_INTERVAL_MS));
 
@@ -59,13 +61,15 @@ pub struct StoredReport {
     pub applied_ms: Option<UnixMs>,
     /// The causes of the report's problems, sorted.
     pub onsets: Arc<[Onset]>,
-    /// The problems that started with the applied revision. postcard omits them: see [`StoredReport::trailer`].
+    /// The problems that started with the applied revision. The postcard encoding omits this field: see
+    /// [`StoredReport::trailer`].
     #[serde(default, with = "trailer::json_only", skip_serializing_if = "trailer::is_default")]
     pub attribution: Arc<Attribution>,
-    /// The labels that the site had when it got its items, if the hub knows them. postcard omits them too.
+    /// The labels that the site had when it got its items, if the hub knows them. The postcard encoding omits this
+    /// field.
     #[serde(default, with = "trailer::json_only", skip_serializing_if = "trailer::is_default")]
     pub labels: Option<Arc<Labels>>,
-    /// The traffic that the hub has counted for the reporting device. postcard omits it too.
+    /// The traffic that the hub has counted for the reporting device. The postcard encoding omits this field.
     #[serde(default, with = "trailer::json_only", skip_serializing_if = "trailer::is_default")]
     pub traffic: MonthlyTraffic,
 }
@@ -73,7 +77,7 @@ pub struct StoredReport {
 /// The parts of a [`StoredReport`] that version 0.7 lacks.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-struct SharedTrailer {
+struct StoredReportTrailer {
     details: Details,
     attribution: Arc<Attribution>,
     labels: Option<Arc<Labels>>,
@@ -98,21 +102,28 @@ impl StoredReport {
         };
         let onsets = Cause::all_in_report(&report).into_iter().map(onset).collect();
         let sequence = previous.map_or(0, |previous| previous.sequence.saturating_add(1)).max(now_ms);
-        let labels = previous.and_then(|previous| previous.labels_for(&report)).cloned();
+        let labels = previous.and_then(|previous| previous.labels_if_same_items(&report)).cloned();
         let (received_ms, traffic) = (now_ms, previous.map(|previous| previous.traffic).unwrap_or_default());
         StoredReport { report, received_ms, sequence, device_ms, applied_ms, onsets, attribution, labels, traffic }
     }
 
-    /// The labels that selected the items of a later report, if this report has the same items and knows the labels.
-    pub fn labels_for(&self, later: &Report) -> Option<&Arc<Labels>> {
+    /// Returns this report's labels if the `later` report has the same items, because the labels then apply to both
+    /// reports.
+    pub fn labels_if_same_items(&self, later: &Report) -> Option<&Arc<Labels>> {
         let has_same_items =
             (self.report.applied, &self.report.details.bundle) == (later.applied, &later.details.bundle);
         self.labels.as_ref().filter(|_| has_same_items)
     }
 
-    /// Completes a new report with the site's current labels, if the site has the `items` that those labels select. A
-    /// site of version 0.7 does not identify its items, and is assumed to have the current ones if the hub `is_delivering`.
-    pub fn or_labels(mut self, labels: &Labels, items: Option<Digest>, is_delivering: bool) -> StoredReport {
+    /// Records the site's current `labels` in a new report, if the site has applied the `items` that those labels
+    /// select. A site of version 0.7 reports no digest of its items. Such a site is assumed to have the current items
+    /// if `is_delivering` is true, or if the report has no labels yet.
+    pub fn with_labels_if_items_applied(
+        mut self,
+        labels: &Labels,
+        items: Option<Digest>,
+        is_delivering: bool,
+    ) -> StoredReport {
         let has_current_items = if self.report.details.bundle.is_empty() {
             self.labels.is_none() || is_delivering
         } else {
@@ -133,12 +144,16 @@ impl StoredReport {
     pub fn trailer(&self) -> Vec<u8> {
         let (details, labels) = (self.report.details.clone(), self.labels.clone());
         let shared =
-            SharedTrailer { details, attribution: Arc::clone(&self.attribution), labels, traffic: self.traffic };
+            StoredReportTrailer { details, attribution: Arc::clone(&self.attribution), labels, traffic: self.traffic };
         let bytes = trailer::encode(&shared);
         if bytes.len() <= TRAILER_BYTES_MAX {
             return bytes;
         }
-        trailer::encode(&SharedTrailer { details: shared.details, traffic: shared.traffic, ..SharedTrailer::default() })
+        trailer::encode(&StoredReportTrailer {
+            details: shared.details,
+            traffic: shared.traffic,
+            ..StoredReportTrailer::default()
+        })
     }
 
     /// Completes a report from another hub server with the bytes that followed it.
@@ -146,13 +161,14 @@ impl StoredReport {
     /// # Errors
     /// [`InvalidTrailer`].
     pub fn with_trailer(mut self, bytes: &[u8]) -> Result<StoredReport, InvalidTrailer> {
-        let SharedTrailer { details, attribution, labels, traffic } = trailer::decode(bytes)?.unwrap_or_default();
+        let StoredReportTrailer { details, attribution, labels, traffic } = trailer::decode(bytes)?.unwrap_or_default();
         Arc::make_mut(&mut self.report).details = details;
         Ok(StoredReport { attribution, labels, traffic, ..self })
     }
 
-    /// Whether the report replaces `other`. More traffic keeps the sequence number, so that a server that counts a site's
-    /// former connection cannot displace a newer report.
+    /// Whether this report replaces `other`. Updating only the traffic count does not increase the sequence number. A
+    /// server may still be counting traffic on a site's former connection, but its updates therefore cannot displace a
+    /// newer report.
     pub fn supersedes(&self, other: &StoredReport) -> bool {
         (self.sequence, self.traffic) > (other.sequence, other.traffic)
     }
@@ -195,7 +211,8 @@ impl SavedReport {
             (false, true) => 0,
             (false, false) => OFFLINE_WRITE_INTERVAL_MS,
         };
-        // If `written_ms` is in the future, the clock was wrong at the time of that write.
+        // Write at once if `written_ms` is in the future, because the clock was wrong at the time of the previous
+        // write.
         let due_ms = if self.written_ms > now_ms { 0 } else { self.written_ms + interval_ms };
         (self.stored.report != current.report || self.stored.labels != current.labels).then_some(due_ms)
     }
@@ -213,9 +230,9 @@ impl SavedReport {
         (saved.applied != report.applied || saved.health() != report.health()).then(|| self.written_ms + backoff_ms)
     }
 
-    /// Returns the report to write if the traffic count of `current` is worth a write. With `is_final`, any change is.
-    /// Such a write does not affect the timing of other writes.
-    pub fn with_traffic_of(&self, current: &StoredReport, is_final: bool) -> Option<SavedReport> {
+    /// Returns the report to write if the traffic count of `current` has changed enough to justify a write. If
+    /// `is_final` is true, any change is enough. Such a write does not affect the timing of other writes.
+    pub fn with_traffic_update_if_due(&self, current: &StoredReport, is_final: bool) -> Option<SavedReport> {
         let saved = self.stored.traffic;
         let is_due = current.traffic.is_worth_saving(saved) || is_final && current.traffic != saved;
         is_due.then(|| SavedReport { stored: current.clone(), ..*self })

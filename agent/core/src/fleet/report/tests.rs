@@ -97,7 +97,7 @@ fn a_site_converges_only_when_every_live_node_has_settled() {
 }
 
 #[test]
-fn the_problem_of_a_silent_node_names_the_whole_remedy() {
+fn the_remedy_for_a_silent_node_is_reported_without_truncation() {
     let report = build_report(&StateHarness::new(), 7, &[silent_node(60)], None);
     let detail = &report.problems[0].detail;
     assert!(detail.contains("acl.tokens.agent") && detail.ends_with("-node-identity=NODE:SITE`"), "{detail}");
@@ -246,7 +246,7 @@ fn no_report_is_sent_if_only_check_output_changes() {
 }
 
 #[test]
-fn reports_of_a_flapping_check_back_off_until_the_flapping_stops() {
+fn a_flapping_check_is_reported_with_backoff_until_it_stabilizes() {
     for period in [1, 7, 30, 120] {
         let mut pacer = Pacer::default();
         let times = seconds_with_sent_reports(&mut pacer, 0..7200, |second| flapping_report(second, period));
@@ -266,7 +266,7 @@ fn reports_of_a_flapping_check_back_off_until_the_flapping_stops() {
 }
 
 #[test]
-fn reports_of_a_new_revision_or_new_problems_do_not_wait_for_the_backoff() {
+fn a_new_revision_or_new_problem_is_reported_without_waiting_for_the_backoff() {
     let mut pacer = Pacer::default();
     seconds_with_sent_reports(&mut pacer, 0..3600, |second| flapping_report(second, 1));
     let current = |second| match second {
@@ -282,7 +282,7 @@ fn reports_of_a_new_revision_or_new_problems_do_not_wait_for_the_backoff() {
 }
 
 #[test]
-fn a_crash_loop_or_constantly_changing_check_ids_do_not_defeat_the_report_backoff() {
+fn reporting_still_backs_off_during_a_crash_loop_or_when_check_ids_keep_changing() {
     let restarting = |second: u64| Report { converged: second.is_multiple_of(2), ..converged_report(1, &[]) };
     assert!(seconds_with_sent_reports(&mut Pacer::default(), 0..3600, restarting).len() < 30);
     assert!(
@@ -292,7 +292,7 @@ fn a_crash_loop_or_constantly_changing_check_ids_do_not_defeat_the_report_backof
     );
 }
 
-fn stored_report(history: &[(u64, Report)]) -> Option<StoredReport> {
+fn stored_report_after_history(history: &[(u64, Report)]) -> Option<StoredReport> {
     history.iter().fold(None, |previous: Option<StoredReport>, (minute, report)| {
         Some(StoredReport::new(previous.as_ref(), Arc::new(report.clone()), 1, minute * 60_000))
     })
@@ -325,11 +325,11 @@ fn a_duplicate_site_connection_is_closed_by_the_server_whose_name_sorts_last() {
 }
 
 #[test]
-fn problems_are_grouped_by_cause_and_name_the_revision_that_introduced_them() {
+fn problems_are_grouped_by_cause_and_attributed_to_the_revision_that_introduced_them() {
     let presence = connection_held_by("");
     let site = |is_online: bool, history: &[(u64, Report)]| SiteState {
         connection: is_online.then(|| Arc::new(presence.clone())),
-        report: stored_report(history),
+        report: stored_report_after_history(history),
         ..SiteState::default()
     };
     let broken = [
@@ -347,13 +347,13 @@ fn problems_are_grouped_by_cause_and_name_the_revision_that_introduced_them() {
 }
 
 #[test]
-fn a_group_of_sites_tells_a_reverted_revision_from_a_rejected_one() {
+fn the_summary_of_a_cause_group_distinguishes_reverted_and_rejected_revisions() {
     let site = |has_reverted: &bool| {
         let mut report = converged_report(41, &[]);
         report.rejected = Some(RejectedRevision { revision: 42, error: String::new() });
         report.details.reverted = has_reverted.then(|| RevertedRevision { revision: 42, reason: String::new() });
         let connection = Some(Arc::new(connection_held_by("")));
-        SiteState { connection, report: stored_report(&[(0, report)]), ..SiteState::default() }
+        SiteState { connection, report: stored_report_after_history(&[(0, report)]), ..SiteState::default() }
     };
     let text = |reverts: &[bool]| group_by_cause(&reverts.iter().map(site).collect::<Vec<_>>())[0].text();
     assert_eq!(text(&[false]), "revision 42 is rejected at 1 site");
@@ -363,7 +363,8 @@ fn a_group_of_sites_tells_a_reverted_revision_from_a_rejected_one() {
 
 #[test]
 fn a_change_of_revision_or_health_is_saved_promptly_unless_the_site_flaps() {
-    let at_hub = |applied, failing: &[&str]| stored_report(&[(0, converged_report(applied, failing))]).unwrap();
+    let at_hub =
+        |applied, failing: &[&str]| stored_report_after_history(&[(0, converged_report(applied, failing))]).unwrap();
     let saved = |streak| SavedReport { stored: at_hub(1, &["till"]), written_ms: 0, was_online: true, streak };
     assert_eq!(saved(0).urgent_write_due_ms(&at_hub(1, &["scale"]), Some(1)), None);
     let minutes =
@@ -387,15 +388,18 @@ fn a_check_without_a_result_is_not_reported_until_its_node_has_settled() {
 #[test]
 fn a_report_is_saved_at_long_intervals_and_only_when_it_has_changed() {
     let (old, same) = ([(0, converged_report(1, &[]))], [(0, converged_report(1, &[])), (9, converged_report(1, &[]))]);
-    let changed = stored_report(&[(0, converged_report(1, &[])), (1, converged_report(1, &["till"]))]).unwrap();
+    let changed =
+        stored_report_after_history(&[(0, converged_report(1, &[])), (1, converged_report(1, &["till"]))]).unwrap();
     let expected = BTreeMap::from([((true, true), 60), ((true, false), 0), ((false, false), 10), ((false, true), 60)]);
     for ((was_online, is_online), minutes) in expected {
-        let saved = SavedReport { stored: stored_report(&old).unwrap(), written_ms: 0, was_online, streak: 0 };
-        assert_eq!(saved.routine_write_due_ms(&stored_report(&same).unwrap(), is_online, 1), None);
+        let saved =
+            SavedReport { stored: stored_report_after_history(&old).unwrap(), written_ms: 0, was_online, streak: 0 };
+        assert_eq!(saved.routine_write_due_ms(&stored_report_after_history(&same).unwrap(), is_online, 1), None);
         assert_eq!(saved.routine_write_due_ms(&changed, is_online, 1), Some(minutes * 60_000));
     }
-    let after_clock_step = stored_report(&[(9, converged_report(1, &[])), (0, converged_report(2, &[]))]).unwrap();
-    assert!(after_clock_step.supersedes(&stored_report(&same).unwrap()));
+    let after_clock_step =
+        stored_report_after_history(&[(9, converged_report(1, &[])), (0, converged_report(2, &[]))]).unwrap();
+    assert!(after_clock_step.supersedes(&stored_report_after_history(&same).unwrap()));
 }
 
 #[test]
@@ -421,14 +425,14 @@ fn details_are_sent_only_when_they_change() {
 }
 
 #[test]
-fn a_new_problem_with_a_file_is_reported_although_a_notice_about_the_file_came_first() {
+fn a_template_error_is_reported_even_after_a_notice_about_the_same_file() {
     let template = |detail| vec![Problem { kind: ProblemKind::Template, ..problem("file", detail) }];
     let status = |detail| NodeStatus { problems: template(detail), ..NodeStatus::default() };
-    assert!(status("failed").differs_from(&status(FILE_RESTORED)));
-    assert!(status(FILE_KEPT).differs_from(&status(FILE_RESTORED)));
+    assert!(status("failed").differs_from(&status(FILE_RESTORED_NOTICE)));
+    assert!(status(FILE_KEPT_NOTICE).differs_from(&status(FILE_RESTORED_NOTICE)));
     let report = |detail| Report { problems: template(detail), problem_count: 1, ..converged_report(1, &[]) };
     let mut pacer = Pacer::default();
-    pacer.send(instant_at_seconds(0), report(FILE_RESTORED));
+    pacer.send(instant_at_seconds(0), report(FILE_RESTORED_NOTICE));
     let Step::Send(delta) = pacer.plan(instant_at_seconds(10), report("failed")) else { panic!("nothing is sent") };
-    assert_eq!(delta.apply(&report(FILE_RESTORED)), Ok(report("failed")));
+    assert_eq!(delta.apply(&report(FILE_RESTORED_NOTICE)), Ok(report("failed")));
 }

@@ -1,5 +1,5 @@
-//! Shows a revision that the hub withholds from a site in the same way as a revision that the site has rejected. The
-//! site knows nothing of such a revision, so its own report cannot say why it is behind.
+//! Reports a withheld revision as if the site had rejected it. When the hub withholds a revision, the site never learns
+//! of that revision, so the site's own report cannot explain why the site is behind.
 
 use std::sync::Arc;
 

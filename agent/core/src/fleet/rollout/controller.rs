@@ -6,14 +6,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::filling::Filler;
+use super::filling::MemberSelector;
 use super::gate::{Gate, PriorEvidence, Probe};
 use super::health::{Baseline, Condition, Peers};
 use super::policy::OnFailure;
 use super::record::{Activity, Counts, Member, MemberBatch, Phase, Rollout, RolloutHead, put_member_batch_op};
 use super::selection::{Membership, SiteFacts, Sites};
 use crate::Instant;
-use crate::fleet::batches::in_commands;
+use crate::fleet::batches::split_into_commands;
 use crate::fleet::report::Report;
 use crate::state::State;
 use crate::state::tables::{DocumentOp, UnixMs};
@@ -27,8 +27,9 @@ const BATCHES_PER_WRITE: usize = 8;
 /// The minimum time between two writes that only update the displayed progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Single failed nodes are blamed on the revision once at least this many members have one, and at least this percentage
-/// of the members. In a large fleet, a few nodes are always being unplugged.
+/// When a site loses a single node, the revision is blamed if enough members of the rollout have a failed node. The
+/// count of such members must reach both the number and the percentage below, because a few nodes of a large fleet are
+/// always being unplugged.
 const SITES_LOSING_NODES_MIN: usize = 2;
 const SITES_LOSING_NODES_PERCENT_MIN: usize = 5;
 
@@ -52,7 +53,7 @@ struct Progress {
     gate: Gate,
     /// The failure reasons that are not stored yet, by site. The gate no longer tracks these members.
     unsaved: BTreeMap<String, String>,
-    filler: Filler,
+    filler: MemberSelector,
 }
 
 /// Drives rollouts for one leadership term.
@@ -63,7 +64,7 @@ pub struct Controller {
 }
 
 /// Marks a member that has failed.
-struct Failed;
+struct MemberFailed;
 
 /// The inputs of one step.
 struct Inputs<'a> {
@@ -85,7 +86,12 @@ impl Controller {
         self.progress.take_if(|progress| progress.key != key);
         let progress = self.progress.get_or_insert_with(|| {
             let gate = Gate::new(&stored.rollout, now);
-            Progress { key, filler: Filler::new(now, gate.unresponsive_site_timeout()), gate, unsaved: BTreeMap::new() }
+            Progress {
+                key,
+                filler: MemberSelector::new(now, gate.unresponsive_site_timeout()),
+                gate,
+                unsaved: BTreeMap::new(),
+            }
         });
         let (mut head, mut step) = (stored.clone(), Step::default());
         step.ops = progress.decide(&Inputs { now, wall_ms, state, sites: &sites() }, &mut head, &mut step.probes);
@@ -146,8 +152,9 @@ impl Progress {
         Vec::new()
     }
 
-    /// Passes the gate, and adds a stage if the next one would spread an untested part of the revision. A member whose
-    /// failure an operator has accepted counts as a test.
+    /// Marks the gate as passed. Inserts an extra stage if the next stage would deliver an untested part of the
+    /// revision to several sites. A failed member counts as having tested the revision if an operator has accepted the
+    /// failure.
     fn finish_stage(
         &self,
         inputs: &Inputs<'_>,
@@ -162,7 +169,7 @@ impl Progress {
         if let Some(part) = self.filler.untested_part(&head.rollout, members, &tested, inputs.sites) {
             head.rollout.add_stage_for(part);
         }
-        pass_gate(head, inputs.wall_ms)
+        advance_past_gate(head, inputs.wall_ms)
     }
 
     /// Returns the facts about a member, or `None` if the site was removed or the revision no longer affects it.
@@ -170,7 +177,7 @@ impl Progress {
         inputs.sites.get(site).filter(|_| self.filler.is_affected(site))
     }
 
-    /// Summarizes the reports of all members, each taken by itself.
+    /// Summarizes the reports of all members. Each report is evaluated without regard to the other members.
     fn survey_peers(&self, inputs: &Inputs<'_>, rollout: &Rollout, batches: &[MemberBatch]) -> Peers {
         let alone = Peers { has_new_release: self.filler.has_new_release(), ..Peers::default() };
         let (mut peers, mut total, mut losing_nodes) = (alone, 0, 0);
@@ -222,25 +229,26 @@ impl Progress {
                 Ok(Condition::Untested(_) | Condition::Untestable(_)) => counts.untested += 1,
                 Ok(Condition::Unhealthy(_) | Condition::Rejected(_)) => counts.unhealthy += 1,
                 Ok(Condition::Silent) => counts.silent += 1,
-                Err(Failed) => counts.failed += 1,
+                Err(MemberFailed) => counts.failed += 1,
             }
         }
         members
     }
 
-    /// Returns the condition of a member, or `None` if it no longer takes part. A failure outlasts the site's removal.
+    /// Returns the condition of a member, or `None` if the member no longer takes part in the rollout. A failed member
+    /// stays failed even if its site is removed.
     fn observe_member(
         &mut self,
         inputs: &Inputs<'_>,
         (site, member): (&str, &Member),
         peers: Peers,
-    ) -> Option<Result<Condition, Failed>> {
+    ) -> Option<Result<Condition, MemberFailed>> {
         if member.failure.is_some() {
             self.unsaved.remove(site);
             self.gate.remove(site);
         }
         if member.failure.is_some() || self.unsaved.contains_key(site) {
-            return Some(Err(Failed));
+            return Some(Err(MemberFailed));
         }
         let Some(facts) = self.participant(inputs, site) else {
             self.gate.remove(site);
@@ -248,12 +256,12 @@ impl Progress {
         };
         Some(self.gate.observe(inputs.now, (site, member), facts, peers).map_err(|reason| {
             self.unsaved.insert(site.to_owned(), reason);
-            Failed
+            MemberFailed
         }))
     }
 
     fn save_failures(&mut self, rollout: &Rollout, batches: &mut [MemberBatch]) -> Vec<DocumentOp> {
-        // A restore can remove members.
+        // Drop the failures of sites that are not members anymore. A restore of the hub can remove members.
         self.unsaved.retain(|site, _| batches.iter().any(|batch| batch.contains_key(site)));
         let changed = batches.iter_mut().enumerate().filter_map(|(position, batch)| {
             let failed = batch.iter_mut().filter_map(|(site, member)| Some((member, self.unsaved.get(site)?)));
@@ -267,7 +275,7 @@ impl Progress {
     }
 
     /// Adds members to the current stage, waits for sites, or marks the stage as filled. Returns `None` if the stage is
-    /// already filled and continues with its members.
+    /// already filled and can proceed with the members that it has.
     fn fill_stage(
         &mut self,
         inputs: &Inputs<'_>,
@@ -277,7 +285,7 @@ impl Progress {
     ) -> Option<Vec<DocumentOp>> {
         let stage = &head.rollout.stages[head.rollout.stage];
         let mut taken = self.filler.select(inputs.now, &stage.scope, members, inputs.sites);
-        // Each step looks up every member, which is much faster in the order of their names.
+        // Sort by name, because each step looks up every member, and these lookups are much faster in name order.
         taken.sort_by_key(|(name, _)| *name);
         if !taken.is_empty() {
             return Some(add_members(head, &taken, inputs.sites, batch_count));
@@ -309,7 +317,7 @@ fn add_members(
     };
     let batches = sites.chunks(MEMBERS_PER_BATCH).zip(batch_count..);
     let ops = batches.map(|(sites, position)| put_member_batch_op(id, position, &sites.iter().map(member).collect()));
-    let added = in_commands(ops).next().unwrap_or_default();
+    let added = split_into_commands(ops).next().unwrap_or_default();
     let count = sites.len().min(added.len() * MEMBERS_PER_BATCH);
     head.rollout.stages[stage].counts.updating += u32::try_from(count).unwrap_or(u32::MAX);
     head.rollout.set_activity(Activity::Updates, None);
@@ -317,7 +325,8 @@ fn add_members(
 }
 
 fn prior_evidence(rollout: &Rollout, batches: &[MemberBatch]) -> PriorEvidence {
-    // A stage with members had evidence when it passed, even if all its nodes have shut down since.
+    // Count at least one member for each earlier stage that has members. Such a stage had tested the revision by the
+    // time it passed its gate, even if all its nodes have shut down since.
     let passed = |counts: &Counts| (counts.total() - counts.untested).max(counts.total().min(1)) as usize;
     let is_accepted = |member: &&Member| {
         member.stage == rollout.stage && member.failure.is_some() && member.attempt < rollout.attempt
@@ -347,7 +356,7 @@ fn reason_to_stop(rollout: &Rollout, batches: &[MemberBatch]) -> Option<String> 
     })
 }
 
-fn pass_gate(head: &mut RolloutHead, wall_ms: UnixMs) -> Vec<DocumentOp> {
+fn advance_past_gate(head: &mut RolloutHead, wall_ms: UnixMs) -> Vec<DocumentOp> {
     let rollout = &mut head.rollout;
     if rollout.stage + 1 < rollout.stages.len() {
         (rollout.stage, rollout.is_filled) = (rollout.stage + 1, false);

@@ -14,7 +14,7 @@ use crate::state::State;
 use crate::state::tables::{Collection, Index};
 
 /// The leader's in-memory state for choosing the members of one stage.
-pub(super) struct Filler {
+pub(super) struct MemberSelector {
     opened_at: Instant,
     /// How long the stage waits for a site that is offline, or that is still applying the stable revision.
     grace_period: Duration,
@@ -24,12 +24,13 @@ pub(super) struct Filler {
     lagging_since: BTreeMap<String, Instant>,
 }
 
-impl Filler {
-    pub(super) fn new(now: Instant, grace_period: Duration) -> Filler {
-        Filler { opened_at: now, grace_period, candidates: None, lagging_since: BTreeMap::new() }
+impl MemberSelector {
+    pub(super) fn new(now: Instant, grace_period: Duration) -> MemberSelector {
+        MemberSelector { opened_at: now, grace_period, candidates: None, lagging_since: BTreeMap::new() }
     }
 
-    /// Lists the affected sites again if the registry has changed. There is no list while a revision cannot be read.
+    /// Recomputes the list of affected sites if the registry has changed. The list is `None` while either revision is
+    /// unreadable.
     pub(super) fn refresh_candidates(&mut self, state: &State, rollout: &Rollout, sites: &Sites) {
         let registry = state.documents_change_index(Collection::Site);
         if self.candidates.as_ref().is_none_or(|(index, _)| *index != registry) {
@@ -81,10 +82,12 @@ impl Filler {
         let stage = &rollout.stages[rollout.stage];
         let others: Vec<(&str, &SiteFacts)> = candidates.eligible(&stage.scope, members, sites).collect();
         let expects_more = stage.counts.total() < stage.expected && now < self.opened_at + self.grace_period;
-        // Only online sites are eligible for an added stage, and they may be reconnecting.
+        // If the stage was added for an untested part of the revision, only online sites are eligible. Other suitable
+        // sites may be reconnecting, so the stage may still find members later.
         let may_find_sites = !others.is_empty() || members.part.is_some() && expects_more;
         if !may_find_sites || candidates.vacancies(&stage.scope, members) == 0 {
-            // Skipping the stage would give the revision to the next stage untested.
+            // If the stage has lost all its members, wait for another site. Otherwise the next stage would get an
+            // untested revision.
             let has_lost_all_members = members.withdrawn > 0 && members.names.is_empty() && candidates.len() > 0;
             return has_lost_all_members
                 .then(|| format!("another site with {}, because the sites of this stage are gone", stage.scope));
@@ -105,8 +108,9 @@ impl Filler {
         (needs_first_member || expects_more).then(|| "sites of this stage to be online".to_owned())
     }
 
-    /// Returns a part of the revision that needs a stage of its own before the next stage, because none of the `tested`
-    /// members runs it. While a rollout has no members, the next stage is its first test anyway.
+    /// Returns a part of the revision that none of the `tested` members runs. An extra stage must test that part before
+    /// the next stage starts. Returns `None` if the rollout has no members yet, because the next stage is then the
+    /// revision's first test anyway.
     pub(super) fn untested_part(
         &self,
         rollout: &Rollout,

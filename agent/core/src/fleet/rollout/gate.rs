@@ -3,8 +3,8 @@
 //! Reports can be minutes old, and a dead site counts as online until its connection times out. The gate therefore asks
 //! every member for a new report once the wait time is over.
 //!
-//! The wait time runs only while enough members have been testing the revision since it began. If their nodes shut down,
-//! the wait time starts again when the evidence returns.
+//! The wait time counts only if enough members test the revision throughout that time. If the nodes of these members
+//! shut down, the wait time restarts once enough members are testing the revision again.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -30,10 +30,10 @@ const NEW_PROBLEM_GRACE_PERIOD: Duration = Duration::from_secs(60);
 /// The delay before a member is asked for its report again.
 const PROBE_RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// A stage needs one tested member for this many members that could test the revision.
+/// At least 1 in this many of a stage's testable members must test the revision.
 const MEMBERS_PER_TESTED_MEMBER_MAX: usize = 10;
 
-/// The members that count as evidence although the gate does not see them test the revision.
+/// The members that count as having tested the revision, although this gate does not observe their tests.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct PriorEvidence {
     /// The members that have passed earlier gates.
@@ -47,7 +47,8 @@ pub(super) struct PriorEvidence {
 pub struct Probe {
     /// The site to ask.
     pub site: String,
-    /// When the gate was opened. This time identifies the gate, which ignores the probe results of other gates.
+    /// When the gate that sent this probe was opened. A gate uses this time to ignore the results of other gates'
+    /// probes.
     pub(super) opened_at: Instant,
     pub(super) stage: usize,
 }
@@ -70,7 +71,8 @@ struct MemberWatch {
     condition: Condition,
     /// When the member entered its condition.
     since: Instant,
-    /// When the member stopped being healthy or untested, or was first observed.
+    /// When the member's condition last changed from healthy or untested to another condition. Initially, when the
+    /// member was first observed.
     unhealthy_since: Instant,
     /// Since when the member has been testing the revision.
     tested_since: Option<Instant>,
@@ -120,7 +122,8 @@ impl Gate {
         let has_had_its_time = !watch.is_in_stage
             || matches!(watch.condition, Condition::Untestable(_))
             || watch.condition == Condition::Updating && self.fails_at(&watch).is_some_and(|at| at <= now);
-        // A site that has applied the revision waits only if its nodes must restart, for its release or an earlier one.
+        // Once a site has applied the revision, the site needs its maintenance window only to restart its nodes. The
+        // restart may be for a release in this revision, or for an earlier release.
         let may_wait_to_restart = peers.has_new_release || member.baseline.was_stuck;
         let judge = |report: Option<&Report>| match member.baseline.condition(self.revision, report, peers) {
             Condition::Updating
@@ -129,7 +132,9 @@ impl Gate {
             {
                 Condition::Untested("it is outside its maintenance window".to_owned())
             }
-            Condition::Updating if member.baseline.was_stuck && has_had_its_time && peers.can_test_instead() => {
+            Condition::Updating
+                if member.baseline.was_stuck && has_had_its_time && peers.can_others_test_revision() =>
+            {
                 Condition::Untestable("it could not run the stable revision on all nodes either".to_owned())
             }
             other => other,
@@ -150,7 +155,8 @@ impl Gate {
             condition = Condition::Silent;
         }
         watch.set_condition(now, condition.clone());
-        // A site whose only affected node has failed is unhealthy, but it is not testing the revision either.
+        // Reset `tested_since` if the report says that the revision is untested. The condition does not always show
+        // this: a site whose only affected node has failed is unhealthy, but is not testing the revision.
         if facts.report.as_ref().is_some_and(|report| report.details.untested.is_some()) {
             watch.tested_since = None;
         }
@@ -218,8 +224,8 @@ impl Gate {
 
     /// Whether enough members have been testing the revision without interruption since `start`.
     ///
-    /// Earlier stages count only if no member of this stage could add evidence, or if this is the last stage, whose gate
-    /// protects no further stage.
+    /// Members of earlier stages count in only two cases: if no member of this stage can test the revision, or if this
+    /// is the last stage, which has no later stage to protect.
     fn has_evidence_since(&self, start: Instant, prior: PriorEvidence) -> bool {
         let members = || self.watches.values().filter(|watch| watch.is_in_stage);
         let testable = members().filter(|watch| !matches!(watch.condition, Condition::Untestable(_))).count();
@@ -228,7 +234,8 @@ impl Gate {
         tested + prior.accepted + passed >= testable.div_ceil(MEMBERS_PER_TESTED_MEMBER_MAX).max(1)
     }
 
-    /// Whether a member of any stage is testing the revision, and has been since the wait time began, if it has begun.
+    /// Whether `site`, a member of any stage, is testing the revision. If the wait time has begun, the site must have
+    /// been testing since the start of the wait time.
     pub(super) fn has_tested(&self, site: &str) -> bool {
         let tested_since = self.watches.get(site).and_then(|watch| watch.tested_since);
         tested_since.is_some_and(|since| self.wait_since.is_none_or(|(start, _)| since <= start))
@@ -242,7 +249,8 @@ impl Gate {
         }
     }
 
-    /// Describes the evidence that the stage lacks, with the reason of one member.
+    /// Describes the test that the stage is waiting for, and explains why one example member has not tested the
+    /// revision.
     pub(super) fn describe_missing_evidence(&self) -> String {
         let members = self.watches.iter().filter(|(_, watch)| watch.is_in_stage);
         let untested = members.filter_map(|(site, watch)| {
@@ -271,8 +279,8 @@ impl Gate {
         RECONNECT_GRACE_PERIOD.min(Duration::from_millis(self.policy.timeout_ms))
     }
 
-    /// Returns when a member fails unless its condition changes. The rollout's timeout also fails a member that keeps
-    /// alternating between unhealthy conditions.
+    /// Returns the time at which a member will fail if its condition does not change. A member that keeps alternating
+    /// between unhealthy conditions fails at the rollout's timeout.
     fn fails_at(&self, watch: &MemberWatch) -> Option<Instant> {
         let timeout = watch.unhealthy_since + Duration::from_millis(self.policy.timeout_ms);
         let limit = match watch.condition {

@@ -34,24 +34,26 @@ pub(super) struct Baseline {
     pub(super) was_stuck: bool,
 }
 
-/// What the members of a rollout show together. It decides the cases in which one report is not conclusive.
+/// A summary of all members of a rollout. The summary decides a member's condition if the member's own report is not
+/// conclusive.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Peers {
-    /// Whether a member is healthy, or has passed an earlier gate.
+    /// Whether any member is healthy, or has passed an earlier gate.
     pub have_tested: bool,
-    /// Whether a member can test the revision later, such as when its nodes return.
+    /// Whether any member can test the revision later, such as when its nodes return.
     pub may_test_later: bool,
-    /// Whether a member is still updating.
+    /// Whether any member is still updating.
     pub are_updating: bool,
-    /// Whether nodes have failed at too many members to be a coincidence.
+    /// Whether so many members have failed nodes that a coincidence is unlikely.
     pub are_losing_nodes: bool,
     /// Whether the rollout delivers a release.
     pub has_new_release: bool,
 }
 
 impl Peers {
-    /// Whether the rollout can do without a member that could not run the stable revision, and cannot run the new one.
-    pub(super) fn can_test_instead(self) -> bool {
+    /// Whether other members have tested the revision or can test it later. If so, the rollout can skip a member that
+    /// can run neither the stable revision nor the new revision.
+    pub(super) fn can_others_test_revision(self) -> bool {
         self.have_tested || self.may_test_later
     }
 }
@@ -76,7 +78,7 @@ pub(super) enum Condition {
 }
 
 impl Condition {
-    /// Returns why the site has tested nothing, if that is its condition.
+    /// Returns why the site has not tested the revision, if the condition is `Untested` or `Untestable`.
     pub(super) fn missing_evidence(&self) -> Option<&str> {
         match self {
             Condition::Untested(reason) | Condition::Untestable(reason) => Some(reason),
@@ -86,8 +88,9 @@ impl Condition {
 }
 
 impl Baseline {
-    /// The baseline of a site that should run the revision `stable`. It includes the problems that may return with
-    /// absent nodes, as far as it can identify them individually.
+    /// Returns the baseline of a site that should run the revision `stable`. The baseline includes earlier problems of
+    /// absent nodes, because those problems may return with the nodes. It includes only as many of them as fit within
+    /// `BASELINE_PROBLEMS_MAX`.
     pub(super) fn of(report: &Report, attribution: &Attribution, stable: RevisionId) -> Baseline {
         let room = BASELINE_PROBLEMS_MAX.saturating_sub(report.fault_count() as usize);
         let absent: Vec<&Problem> = attribution.problems_of_absent_nodes(stable).take(room).collect();
@@ -109,7 +112,8 @@ impl Baseline {
         if let Some(rejected) = report.rejected.as_ref().filter(|rejected| rejected.revision == revision) {
             return self.condition_after_rejection(&rejected.error, peers);
         }
-        // The other servers of the site would try the release one after the other before the site converges.
+        // If the site reports a new problem with a release, fail the site without waiting for it to converge.
+        // Otherwise, each of its other servers would try the release in turn.
         if let Some(problem) = self.new_release_problem(report).filter(|_| report.applied == revision) {
             return Condition::Rejected(truncate_reason(format!("on node {}, {}", problem.node, problem.detail)));
         }
@@ -133,10 +137,11 @@ impl Baseline {
         report.details.untested.as_ref().map_or(Condition::Healthy, untested_condition)
     }
 
-    /// A site that rejected the stable revision with the same error fails only if no other site can test the revision.
+    /// Returns the condition of a site that has rejected the revision. If the site had rejected the stable revision
+    /// with the same error, the site fails only if no other site can test the revision.
     fn condition_after_rejection(&self, error: &str, peers: Peers) -> Condition {
         let is_repeated = self.rejection == Some(short_hash(error));
-        if is_repeated && peers.can_test_instead() {
+        if is_repeated && peers.can_others_test_revision() {
             Condition::Untestable(truncate_reason(format!("it also rejected the stable revision: {error}")))
         } else if is_repeated && peers.are_updating {
             Condition::Updating
@@ -145,8 +150,8 @@ impl Baseline {
         }
     }
 
-    /// Describes a problem that the site did not have before. If the site classifies its failed nodes, they are left to
-    /// [`Baseline::describe_node_failures_caused_by_revision`].
+    /// Describes a problem that the site did not have before. Ignores failed nodes if the report classifies them in
+    /// `failed_nodes`, because [`Baseline::describe_node_failures_caused_by_revision`] then handles them.
     fn new_problem(&self, report: &Report) -> Option<String> {
         let classified = report.details.failed_nodes.total;
         let is_complete = self.known.len() >= self.count as usize;
@@ -171,8 +176,9 @@ impl Baseline {
         report.faults().filter(|problem| !self.known.contains(&fingerprint(problem)))
     }
 
-    /// Describes the failed nodes if the revision is their likely cause. One failure is more likely a pulled plug, unless
-    /// it also happens at other sites, or no node anywhere has survived the change.
+    /// Describes the failed nodes if the revision is their likely cause. If only one node has failed, that node was
+    /// more likely unplugged. The revision is then blamed only if nodes also fail at other sites, or if no node at any
+    /// site has survived the change.
     fn describe_node_failures_caused_by_revision(&self, report: &Report, peers: Peers) -> Option<String> {
         let failed = report.details.failed_nodes;
         let circumstance = match failed.suspicious() {
@@ -229,10 +235,10 @@ mod tests {
     use std::ops::Range;
 
     use super::*;
-    use crate::fleet::report::{FILE_KEPT, FILE_RESTORED, RejectedRevision};
+    use crate::fleet::report::{FILE_KEPT_NOTICE, FILE_RESTORED_NOTICE, RejectedRevision};
 
     #[test]
-    fn a_site_with_many_problems_is_compared_with_its_baseline_by_problem_count() {
+    fn a_site_with_many_problems_is_compared_with_its_baseline_only_by_problem_count() {
         let baseline = Baseline::of(&report_with_critical_checks(0..20), &Attribution::default(), 2);
         let rose = Condition::Unhealthy("the number of problems rose from 20 to 21".into());
         for (checks, expected) in [(0..19, Condition::Healthy), (5..25, Condition::Healthy), (0..21, rose)] {
@@ -258,13 +264,13 @@ mod tests {
     }
 
     #[test]
-    fn a_notice_about_a_file_neither_fails_a_site_nor_excuses_an_error_of_its_template() {
+    fn a_site_stays_healthy_after_a_template_notice_but_not_after_a_later_template_error() {
         let with_detail = |detail: &str| {
             let mut report = report_with_critical_checks(0..1);
             (report.problems[0].kind, report.problems[0].detail) = (ProblemKind::Template, detail.to_owned());
             report
         };
-        for notice in [FILE_RESTORED, FILE_KEPT].map(with_detail) {
+        for notice in [FILE_RESTORED_NOTICE, FILE_KEPT_NOTICE].map(with_detail) {
             assert_eq!(Baseline::default().condition(2, Some(&notice), Peers::default()), Condition::Healthy);
             let baseline = Baseline::of(&notice, &Attribution::default(), 2);
             let condition = baseline.condition(2, Some(&with_detail("the command failed")), Peers::default());
@@ -273,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_problem_with_a_release_fails_a_site_before_it_has_converged() {
+    fn a_new_release_problem_counts_as_a_rejection_even_before_the_site_converges() {
         let with_problem = |name: &str| {
             let mut report = Report { converged: false, ..report_with_critical_checks(0..1) };
             let problem = &mut report.problems[0];

@@ -1,8 +1,8 @@
-//! The hold on delivery that follows a restore of the hub.
+//! The delivery hold, which stops the delivery of revisions after the hub is restored from a backup.
 //!
-//! The desired state in a backup may have been withdrawn since. The command that restores the state therefore also
-//! writes the hold, under which no site has a target revision. An operator ends the hold by confirming the backup's
-//! stable revision, or by making another revision stable.
+//! The desired state in a backup may have been withdrawn after the backup was taken. The command that restores the
+//! state therefore also writes a hold. During the hold, no site has a target revision. An operator ends the hold by
+//! confirming the backup's stable revision, or by making another revision stable.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -27,9 +27,9 @@ pub struct Hold {
 }
 
 impl State {
-    /// The hold on delivery, if there is one. Topic: [`super::Targets::topic`].
+    /// The hold on delivery, if there is one. To watch for changes, use [`super::Targets::topic`].
     pub fn delivery_hold(&self) -> Option<Hold> {
-        // A record that cannot be decoded still holds delivery.
+        // Delivery stays on hold even if the record cannot be decoded.
         Some(serde_json::from_str(&self.document(Collection::Rollout, HOLD_ID).value?.text).unwrap_or_default())
     }
 }
@@ -41,9 +41,9 @@ pub(super) fn end_hold_op() -> DocumentOp {
 
 /// Returns the documents that put a restored hub on hold and cancel its active rollout.
 ///
-/// This function is part of `apply`, so every version must write the same text. It therefore edits the JSON of the
-/// head, whose Rust type gains fields over time.
-pub(crate) fn hold_documents(saved: &State, now_ms: UnixMs) -> Vec<Document> {
+/// This function runs as part of `apply`, so every version of lictor must write the same text. The function therefore
+/// edits the rollout head as raw JSON instead of using `RolloutHead`, which gains fields over time.
+pub(crate) fn documents_for_restore_hold(saved: &State, now_ms: UnixMs) -> Vec<Document> {
     let Some(stored) = saved.document(Collection::Rollout, HEAD_ID).value else { return Vec::new() };
     let mut head: Value = serde_json::from_str(&stored.text).unwrap_or_default();
     let mut canceled = Value::Null;
@@ -64,7 +64,7 @@ pub(crate) fn hold_documents(saved: &State, now_ms: UnixMs) -> Vec<Document> {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ConfirmEffect {
-    /// The site runs something else, and would change.
+    /// The site runs a different revision or different items, and would change.
     Changes,
     /// The site has no current report, because it is offline or waits for approval.
     #[default]
@@ -77,8 +77,9 @@ impl ConfirmEffect {
     /// Compares a site's report with the stable revision. Only a report from the current connection counts, because an
     /// earlier report may be as old as the backup. Returns `None` for a removed site.
     ///
-    /// `items` is the digest of the items that the revision gives the site. They can differ from the site's items of
-    /// the same revision if the restore has brought back older labels. A site of version 0.7 reports no digest.
+    /// `items` is the digest of the items that the stable revision assigns to the site. If the restore has brought back
+    /// older labels, these items can differ from the applied items even though the revision is the same. A site of
+    /// version 0.7 reports no digest.
     pub fn of(site: &SiteState, stable: RevisionId, items: Option<Digest>) -> Option<ConfirmEffect> {
         let both = site.connection.as_ref().zip(site.report.as_ref());
         let current = both.filter(|(connection, stored)| stored.received_ms >= connection.since_ms);

@@ -64,13 +64,14 @@ pub enum RolloutError {
     /// The caller named a rollout that is not the latest rollout.
     #[error("rollout {0} is not the latest rollout: run `lictor rollout status`")]
     Superseded(u64),
-    /// After a restore, sites may run any revision. Stages and undos would send some of them the backup's revision.
+    /// Delivery is on hold because the hub was restored, and sites may be running any revision. A staged rollout or an
+    /// undo would send the backup's revision to some of those sites.
     #[error(
         "delivery is on hold, because the hub was restored: run `lictor rollout status`, and then `lictor fleet apply` \
         without -stages, or `lictor rollout confirm`"
     )]
     OnHold,
-    /// The revision before the first rollout after a restore is that of the backup, which no operator has confirmed.
+    /// Undoing the first rollout after a restore would deliver the backup's revision, which no operator has confirmed.
     #[error(
         "cannot undo the first rollout after a restore, because the sites would get the backup's revision {0}, which may \
         have been withdrawn since: apply a corrected directory, or review that revision with `lictor fleet show \
@@ -168,7 +169,7 @@ pub fn start(
         started_ms: wall_ms,
         changed_ms: wall_ms,
         follows_restore: hold.is_some(),
-        exemptions: latest.exemptions_of_next(request.revision, request.is_emergency),
+        exemptions: latest.next_rollout_exemptions(request.revision, request.is_emergency),
         ..Rollout::default()
     };
     let head = RolloutHead { stable: if is_staged { stable } else { request.revision }, rollout, index };
@@ -190,7 +191,8 @@ pub fn confirm_after_restore(state: &State, revision: RevisionId) -> Result<Vec<
     if revision != head.stable {
         return Err(RolloutError::OtherRevisionOnHold(head.stable));
     }
-    // An emergency in the backup is over, so it must not override the maintenance windows.
+    // Clear the exemptions. Any emergency that the backup recorded is over, and must not override the maintenance
+    // windows.
     head.rollout.exemptions = Exemptions::default();
     Ok(head.store_ops_with_target_change().into_iter().chain([end_hold_op()]).collect())
 }

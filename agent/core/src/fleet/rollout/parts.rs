@@ -1,4 +1,5 @@
-//! Finds the parts of a revision that no member has tested, such as a change to kiosks if the members have only tills.
+//! Finds the parts of a revision that no member has tested. An example is a change to kiosk nodes when the members have
+//! only till nodes.
 //!
 //! Before a stage gives such a part to several sites, the controller adds a stage with one of those sites. Only online
 //! sites count, so a rollout never waits for nodes that no site has.
@@ -63,8 +64,9 @@ pub(super) fn changed_assignments(from: &Revision, to: &Revision) -> BTreeSet<Pa
     changed.filter(|it| !it.sites.is_empty()).map(|it| Part::Sites(it.sites.clone())).collect()
 }
 
-/// Returns the part that would reach the most sites of `next`, among those that would reach several and that run at no
-/// site of `tested`. The parts are `assignments`, and the selectors that match no running node at one of the `members`.
+/// Returns the untested part that would reach the most sites of `next`. A part is untested if no site of `tested` runs
+/// it. Parts that would reach fewer than two sites are ignored. The candidates are the parts in `assignments`, plus
+/// each node selector for which one of the `members` has no running node.
 pub(super) fn widest_untested_part<'a>(
     assignments: &BTreeSet<Part>,
     members: impl Iterator<Item = &'a SiteFacts>,

@@ -160,10 +160,10 @@ pub struct PolicyText<'a> {
 }
 
 impl PolicyText<'_> {
-    /// Validates the options. If there are stages, the last stage is 100%.
+    /// Validates the options. If there are stages, the last returned stage always covers 100% of the sites.
     ///
     /// # Errors
-    /// The first invalid option.
+    /// Returns a message that describes the first invalid option.
     pub fn parse(&self) -> Result<(Vec<Scope>, Policy), String> {
         let gate_options = [self.wait, self.timeout, self.failures, self.on_failure];
         if self.stages.is_empty() && gate_options.iter().any(|option| !option.is_empty()) {

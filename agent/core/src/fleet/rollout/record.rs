@@ -1,7 +1,7 @@
 //! The replicated records of rollouts.
 //!
-//! Every write replaces the [`RolloutHead`] with a check-and-set, which orders the leader's and the operators' changes.
-//! Members are stored in batches, because the full list would not fit into one command.
+//! Every write replaces the [`RolloutHead`] with a check-and-set, which serializes the changes made by the leader and
+//! by operators. Members are stored in batches, because the full list would not fit into one command.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -71,7 +71,8 @@ impl Phase {
     }
 }
 
-/// The event that a running rollout is waiting for. Version 0.7 could not read a rollout with any further variant.
+/// The event that a running rollout is waiting for. Do not add a variant, because version 0.7 would be unable to read
+/// the rollout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Activity {
@@ -100,7 +101,7 @@ pub struct Counts {
     /// The failed sites. Includes failures from before the rollout was resumed, which no longer count against the
     /// failure limit.
     pub failed: u32,
-    /// The sites that have tested nothing, for example because the affected nodes are absent.
+    /// The sites that have not tested any part of the revision, for example because the affected nodes are absent.
     pub untested: u32,
 }
 
@@ -142,8 +143,8 @@ pub struct Rollout {
     pub policy: Policy,
     /// The stages. Empty if the revision became stable at once.
     pub stages: Vec<Stage>,
-    /// The stages that were added to test a part of the revision, by position. Each takes one site from the scope of the
-    /// stage that follows it.
+    /// The stages that were added to test a part of the revision, keyed by position. Each added stage takes one site
+    /// from the scope of the next stage.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub added_stages: BTreeMap<usize, Part>,
     /// The position of the current stage. All earlier stages have passed their gates.
@@ -156,16 +157,18 @@ pub struct Rollout {
     pub affected: u32,
     /// The event that the rollout is waiting for. Only for display.
     pub activity: Option<Activity>,
-    /// What the activity [`Activity::Sites`] needs, as text that follows "waiting for". Only for display.
+    /// A description of what the rollout needs during [`Activity::Sites`]. The text completes the phrase "waiting for".
+    /// Only for display.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub waiting_for: Option<String>,
-    /// When the wait time ends, which is only for display.
+    /// When the wait time ends. Only for display.
     pub wait_until_ms: Option<UnixMs>,
     /// When the rollout started.
     pub started_ms: UnixMs,
     /// When the phase or the stage last changed.
     pub changed_ms: UnixMs,
-    /// Whether the rollout ended the hold after a restore. The sites may then have run other revisions than `from`.
+    /// Whether this rollout resumed the delivery of revisions, which is on hold after a restore of the hub. If so, the
+    /// sites may have been running revisions other than `from`.
     #[serde(skip_serializing_if = "crate::fleet::trailer::is_default")]
     pub follows_restore: bool,
     /// The changes that do not wait for a maintenance window.
@@ -181,7 +184,7 @@ impl Rollout {
         self.added_stages.get(&position).map(Part::to_string).or_else(planned).unwrap_or_default()
     }
 
-    /// Adds a stage for `part` after the current stage, unless that is the last one.
+    /// Adds a stage for `part` after the current stage. Does nothing if the current stage is the last stage.
     pub(super) fn add_stage_for(&mut self, part: Part) {
         let position = self.stage + 1;
         let Some(next) = self.stages.get_mut(position) else { return };
@@ -244,16 +247,17 @@ impl RolloutHead {
         DocumentOp::Expect { collection: Collection::Rollout, id: HEAD_ID.to_owned(), index: self.index }
     }
 
-    /// Returns the operation that writes the head, unless the head has changed since it was read.
+    /// Returns the operation that writes the head. The operation fails if the head has changed since it was read.
     pub(super) fn store_ops(&self) -> Vec<DocumentOp> {
         vec![put_document_op(HEAD_ID, self, Some(self.index))]
     }
 
-    /// Writes the head as [`RolloutHead::store_ops`] does, and also signals that at least one site has a different target
-    /// revision.
+    /// Writes the head as [`RolloutHead::store_ops`] does, and also signals that at least one site has a different
+    /// target revision.
     pub(super) fn store_ops_with_target_change(&self) -> Vec<DocumentOp> {
-        // Writing an unchanged document would signal nothing. The text can repeat, because a replacement cluster
-        // issues the same Raft indexes as the cluster that wrote the backup.
+        // Delete the `TARGETS_ID` document first, because rewriting it with the same text would not signal a change.
+        // The same text can recur, because a replacement cluster issues the same Raft indexes as the cluster that wrote
+        // the backup.
         let delete = DocumentOp::Delete { collection: Collection::Rollout, id: TARGETS_ID.to_owned(), cas: None };
         let marker = put_document_op(TARGETS_ID, &BTreeMap::from([("After", self.index)]), None);
         self.store_ops().into_iter().chain([delete, marker]).collect()
@@ -274,8 +278,8 @@ impl RolloutHead {
 }
 
 impl State {
-    /// Returns the stable revision and the latest rollout, or `None` until the first rollout. Topic: `documents` of
-    /// [`Collection::Rollout`].
+    /// Returns the stable revision and the latest rollout, or `None` until the first rollout. To watch for changes, use
+    /// the `documents` topic of [`Collection::Rollout`].
     pub fn rollout_head(&self) -> Option<RolloutHead> {
         let document = self.document(Collection::Rollout, HEAD_ID).value?;
         Some(RolloutHead { index: document.modify_index, ..serde_json::from_str(&document.text).ok()? })

@@ -29,16 +29,17 @@ pub struct SiteFacts {
     /// Whether the site may not be changed now, because it is outside its maintenance window. Such a site does not
     /// become a member, and a stage that needs it waits without a timeout.
     pub is_outside_window: bool,
-    /// When that window opens, unless it cannot open.
+    /// When the site's maintenance window opens. `None` if `is_outside_window` is false, or if the window cannot open.
     pub window_opens_ms: Option<UnixMs>,
 }
 
 /// All admitted sites, by name.
 pub type Sites = BTreeMap<String, SiteFacts>;
 
-/// The limit on the members of a counted stage, as a multiple of its size. A site that replaces an untested member may
-/// turn out to be untested too, and the revision must not spread through the fleet that way.
-const MEMBERS_PER_PLACE_MAX: usize = 3;
+/// The maximum number of members of a count-based stage, as a multiple of the stage's size. A site that replaces an
+/// untested member may fail to test the revision too. Without this limit, repeated replacements could spread the
+/// revision through the fleet.
+const MEMBERS_PER_STAGE_SLOT_MAX: usize = 3;
 
 /// The current members of all stages.
 #[derive(Default)]
@@ -48,22 +49,22 @@ pub(super) struct Membership<'a> {
     pub untested: usize,
     /// The number of members that cannot test the revision.
     pub untestable: usize,
-    /// The number of former members of the current stage, which were removed or are no longer affected.
+    /// The number of sites that have left the current stage, because they were removed or are no longer affected.
     pub withdrawn: usize,
-    /// The part for which the current stage was added.
+    /// The untested part of the revision, if the current stage was added to test such a part.
     pub part: Option<Part>,
-    /// The number of members that hold no place in the current stage, and that the other numbers omit. In an added
-    /// stage, those are the members of earlier stages.
+    /// The number of members that do not count toward the size of the current stage. The other counts in this struct
+    /// exclude them. If the current stage was added to test a part, these are the members of earlier stages.
     pub uncounted: usize,
 }
 
 impl Membership<'_> {
-    /// The number of counted members whose nodes run the revision, or will run it.
+    /// The number of members whose nodes run the revision, or will run it. Excludes the `uncounted` members.
     fn exposed(&self) -> usize {
         self.names.len() - self.uncounted - self.untestable
     }
 
-    /// Whether a member has given up its place, so that a filled stage may add a replacement.
+    /// Whether any member is untested, untestable or withdrawn. If so, even a filled stage may add a replacement.
     pub(super) fn needs_replacements(&self) -> bool {
         self.untested + self.untestable + self.withdrawn > 0
     }
@@ -75,7 +76,7 @@ pub(super) struct Candidates {
     names: Vec<String>,
     /// The same names, for lookups.
     name_set: BTreeSet<String>,
-    /// The parts for the assignments that differ between the revisions.
+    /// The parts for the assignments that differ between the revisions. An assignment to all sites has no part.
     pub assignments: BTreeSet<Part>,
     /// Whether the new revision has a release that the old one lacks.
     pub has_new_release: bool,
@@ -146,8 +147,8 @@ impl Candidates {
         report.applied == self.from && report.converged
     }
 
-    /// Whether a site could be changed now, but is still applying the stable revision. Its report would be no baseline,
-    /// because problems of the stable revision may still appear.
+    /// Whether a site could be changed now, but is still applying the stable revision. The report of such a site cannot
+    /// serve as a baseline, because problems of the stable revision may still appear.
     pub(super) fn is_lagging(&self, site: &SiteFacts) -> bool {
         let has_refused = |report: &Report| {
             report.rejected.as_ref().is_some_and(|rejected| rejected.revision == self.from)
@@ -157,7 +158,8 @@ impl Candidates {
             && site.report.as_deref().is_some_and(|report| !self.runs_stable_revision(report) && !has_refused(report))
     }
 
-    /// The number of members that a stage should have, including the counted members of earlier stages.
+    /// The number of members that a stage should have. Members of earlier stages count toward this number, unless they
+    /// are `uncounted`.
     fn places(&self, scope: &Scope, members: &Membership<'_>) -> usize {
         match scope {
             _ if members.part.is_some() => 1,
@@ -166,12 +168,13 @@ impl Candidates {
         }
     }
 
-    /// The number of sites that a stage still wants. A member that has tested nothing does not hold a place.
+    /// The number of sites that a stage still needs. A member that has tested nothing does not count toward the stage's
+    /// size.
     pub(super) fn vacancies(&self, scope: &Scope, members: &Membership<'_>) -> usize {
         self.places(scope, members).saturating_sub(members.exposed() - members.untested)
     }
 
-    /// Returns the sites that a stage would add if all `members` tested the revision.
+    /// Returns the sites that a stage would add, assuming that all `members` have tested the revision.
     pub(super) fn select_new_members<'a>(
         &'a self,
         scope: &Scope,
@@ -181,11 +184,13 @@ impl Candidates {
         self.select(scope, &Membership { names: members.clone(), ..Membership::default() }, sites, &|_| false)
     }
 
-    /// Returns the online sites that a stage can add now, with the reports that become their baselines. A lagging site
-    /// qualifies only if `is_stuck` says that it has had enough time.
+    /// Returns the online sites that a stage can add now, with the reports that become their baselines. A site that is
+    /// still applying the stable revision qualifies only if `is_stuck` returns true, which means that the site has had
+    /// enough time to apply that revision.
     ///
-    /// Sites that run the stable revision on all their nodes come first, and among them those without problems. A site
-    /// with absent nodes never replaces an untested member, because a stage would then reach the whole fleet at night.
+    /// Sites that run the stable revision on all their nodes come first. Among those, sites without problems come
+    /// first. A site with absent nodes never replaces an untested member. Otherwise one stage would spread to the whole
+    /// fleet at night, when nodes are shut down.
     pub(super) fn select<'a>(
         &'a self,
         scope: &Scope,
@@ -202,8 +207,9 @@ impl Candidates {
             (!self.runs_stable_revision(report), report.details.has_absent_nodes, report.fault_count() > 0)
         });
         let (places, exposed) = (self.places(scope, members), members.exposed());
-        let capacity =
-            self.vacancies(scope, members).min(places.saturating_mul(MEMBERS_PER_PLACE_MAX).saturating_sub(exposed));
+        let capacity = self
+            .vacancies(scope, members)
+            .min(places.saturating_mul(MEMBERS_PER_STAGE_SLOT_MAX).saturating_sub(exposed));
         let mut selected = Vec::new();
         for (name, report) in available {
             let limit = if report.details.has_absent_nodes { places.saturating_sub(exposed) } else { capacity };

@@ -19,8 +19,8 @@ pub struct Targets {
 }
 
 impl Targets {
-    /// Loads the targets. Returns `None` if the hub has never had a desired state, or if delivery is on hold. Sites then
-    /// keep their current state.
+    /// Loads the targets. Returns `None` if the hub has never had a desired state, or if delivery is on hold. Sites
+    /// then keep their current state.
     pub fn load(state: &State) -> Option<Targets> {
         let head = state.rollout_head().filter(|_| state.delivery_hold().is_none())?;
         let members = head.rollout.phase.is_active().then(|| state.rollout_member_names(head.rollout.id));
@@ -42,7 +42,7 @@ impl Targets {
         if self.members.contains(site) { self.rollout.to } else { self.stable }
     }
 
-    /// The latest rollout, as of the last change of the targets or later.
+    /// The latest rollout. This copy is at least as recent as the last change of the targets.
     pub fn rollout(&self) -> &Rollout {
         &self.rollout
     }

@@ -124,10 +124,10 @@ impl SimulatedHub {
     }
 
     fn plan(&self, revision: RevisionId, stages: &str, text: PolicyText<'_>) -> Result<Vec<DocumentOp>, RolloutError> {
-        self.plan_from(0, revision, stages, text)
+        self.plan_from_base(0, revision, stages, text)
     }
 
-    fn plan_from(
+    fn plan_from_base(
         &self,
         base: RevisionId,
         revision: RevisionId,
@@ -240,7 +240,7 @@ fn every_kind_of_failure_undoes_the_rollout_in_its_first_stage() {
 }
 
 #[test]
-fn a_rollout_is_undone_after_a_timeout_that_depends_on_the_kind_of_site_failure() {
+fn each_kind_of_site_failure_has_its_own_timeout_before_the_rollout_is_undone() {
     type Fault = fn(&mut SimulatedSite);
     let faults: [(Fault, &str, u64); 5] = [
         (|site| site.rejects = Some(1), "", 0),
@@ -254,7 +254,7 @@ fn a_rollout_is_undone_after_a_timeout_that_depends_on_the_kind_of_site_failure(
         hub.start(1, "ring=0", PolicyText { wait: "1h", timeout, ..DEFAULT_POLICY });
         hub.run_for_seconds(40);
         fault(hub.site("s1"));
-        // The hub sees the fault in the first second of this run.
+        // The hub detects the fault during the first simulated second of this call.
         hub.run_for_seconds(limit_seconds);
         assert_eq!(hub.rollout().phase, Phase::Running, "{limit_seconds}");
         hub.run_for_seconds(1);
@@ -263,7 +263,7 @@ fn a_rollout_is_undone_after_a_timeout_that_depends_on_the_kind_of_site_failure(
 }
 
 #[test]
-fn a_site_that_goes_offline_before_it_updates_is_not_reported_as_updated() {
+fn a_site_is_not_reported_as_updated_if_it_goes_offline_before_the_update() {
     let mut hub = SimulatedHub::new(3);
     hub.start(1, "ring=0", SHORT_WAIT_POLICY);
     hub.run_for_seconds(1);
@@ -322,7 +322,7 @@ fn the_leader_wakes_when_a_wait_time_or_a_probe_retry_is_due() {
 }
 
 #[test]
-fn only_a_new_and_lasting_problem_at_a_site_fails_a_rollout() {
+fn a_site_problem_fails_a_rollout_only_if_it_is_new_and_persistent() {
     let mut hub = SimulatedHub::new(4);
     hub.site("s0").old_problems = vec!["printer"];
     hub.site("s1").breaks_on = Some(1);
@@ -332,7 +332,8 @@ fn only_a_new_and_lasting_problem_at_a_site_fails_a_rollout() {
     hub.site("s1").breaks_on = None;
     hub.run_for_seconds(300);
     assert_eq!(hub.phase_and_stage(), (Phase::Running, 1));
-    // `s0` replaces its old problem with a new one. That fails the rollout, although the stage of `s0` has passed.
+    // `s0` replaces its old problem with a new one. The new problem fails the rollout, although `s0` belongs to a stage
+    // that has already passed its gate.
     hub.site("s0").old_problems = vec!["scanner"];
     hub.run_for_seconds(62);
     assert_eq!(hub.phase_and_stage(), (Phase::Undone, 1));
@@ -355,7 +356,7 @@ fn a_new_leader_or_a_pause_restarts_the_wait_time() {
 }
 
 #[test]
-fn a_new_leader_stops_waiting_for_a_site_that_the_previous_leader_marked_as_failed() {
+fn a_new_leader_stops_waiting_for_a_site_once_the_old_leader_marks_the_site_as_failed() {
     let mut hub = SimulatedHub::new(3);
     hub.start(1, "ring=0", PolicyText { failures: "1", ..SHORT_WAIT_POLICY });
     hub.run_for_seconds(1);
@@ -363,7 +364,7 @@ fn a_new_leader_stops_waiting_for_a_site_that_the_previous_leader_marked_as_fail
     hub.run_for_seconds(120);
     let (mut previous, sites) = (std::mem::take(&mut hub.controller), hub.sites());
     hub.run_for_seconds(1);
-    // The previous leader's write is applied when the new leader is already waiting for the site.
+    // Apply the previous leader's write, which marks `s1` as failed, while the new leader is already waiting for `s1`.
     let failure = previous.step(hub.now, 0, &hub.state, || sites).ops;
     assert!(hub.write(failure));
     hub.run_for_seconds(12);
@@ -396,7 +397,7 @@ fn a_stage_passes_its_gate_only_if_a_site_has_tested_the_revision() {
     hub.devices.values_mut().for_each(|device| device.breaks_on = Some(2));
     hub.start(2, "ring=0", PolicyText { failures: "5", ..SHORT_WAIT_POLICY });
     hub.run_for_seconds(100);
-    // The revision affects no site of ring 0, so one other site tested it.
+    // The revision affects no site of ring 0, so exactly one site outside that ring has tested the revision.
     let updated = ["s2", "s3"].into_iter().filter(|name| hub.devices[*name].history.contains(&2)).count();
     assert_eq!((hub.phase_and_stage(), updated), ((Phase::Undone, 1), 1));
 }
@@ -472,7 +473,7 @@ fn rollout_stages_and_gate_options_are_validated() {
 }
 
 #[test]
-fn a_site_of_version_0_7_is_no_evidence_for_a_release() {
+fn a_site_on_version_0_7_does_not_count_as_having_tested_a_release() {
     let mut hub = hub_with_release();
     hub.start(3, "ring=0", PolicyText::default());
     hub.run_for_seconds(1000);
@@ -483,7 +484,7 @@ fn a_site_of_version_0_7_is_no_evidence_for_a_release() {
 }
 
 #[test]
-fn the_timeout_does_not_run_while_nodes_wait_for_their_window_to_restart() {
+fn the_update_timeout_is_suspended_while_a_node_restart_awaits_the_maintenance_window() {
     let mut hub = hub_with_release();
     hub.site("s0").never_converges = true;
     hub.start(3, "ring=0", PolicyText::default());
@@ -499,12 +500,12 @@ fn the_timeout_does_not_run_while_nodes_wait_for_their_window_to_restart() {
 }
 
 #[test]
-fn a_revision_is_not_undone_because_nodes_wait_to_restart_for_an_earlier_release() {
+fn a_rollout_is_not_undone_while_nodes_wait_to_restart_for_an_earlier_release() {
     let mut hub = SimulatedHub::new(1);
     hub.start(1, "", DEFAULT_POLICY);
     hub.site("s0").never_converges = true;
     hub.run_for_seconds(5);
-    assert!(hub.write(hub.plan_from(1, 2, "1", SHORT_WAIT_POLICY).unwrap()));
+    assert!(hub.write(hub.plan_from_base(1, 2, "1", SHORT_WAIT_POLICY).unwrap()));
     hub.run_for_seconds(130);
     assert_eq!(hub.site("s0").applied, 2);
     hub.site("s0").is_outside_window = true;

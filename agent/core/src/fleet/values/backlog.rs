@@ -1,8 +1,9 @@
-//! The samplings that a site's leader has received from its nodes, until the hub acknowledges them.
+//! The queue in which a site's leader holds samplings until the hub acknowledges them. A sampling is the set of values
+//! that one node measured at one time.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use super::delivered::Delivered;
+use super::delivered::DeliveredValues;
 use super::{AgedSampling, Batch, NodeValues, Series};
 use crate::Instant;
 use crate::acl::{Access, Permissions, Resource};
@@ -13,10 +14,10 @@ const BACKLOG_BYTES_MAX: usize = 1 << 20;
 const SAMPLING_OVERHEAD_BYTES: usize = 64;
 const VALUE_BYTES: usize = size_of::<(Series, Option<f64>)>();
 
-/// A batch is full once it has this many values, or distinct series of this total cost. Its last sampling may exceed
-/// the limits.
-pub(super) const BATCH_VALUES: usize = 2000;
-pub(super) const BATCH_SERIES_BYTES: usize = 64 << 10;
+/// A batch is full once it has `FULL_BATCH_VALUES` values, or once its distinct series take `FULL_BATCH_SERIES_BYTES`
+/// of memory in total. The last sampling that is added may take the batch beyond these limits.
+pub(super) const FULL_BATCH_VALUES: usize = 2000;
+pub(super) const FULL_BATCH_SERIES_BYTES: usize = 64 << 10;
 
 #[derive(Debug)]
 pub(super) struct QueuedSampling {
@@ -30,12 +31,12 @@ pub(super) struct QueuedSampling {
 #[derive(Debug, Default)]
 pub struct Backlog {
     samplings: VecDeque<QueuedSampling>,
-    /// The one copy of each queued series, with the number of its values.
+    /// The shared copy of each queued series, with the number of queued values in that series.
     series: BTreeMap<Series, usize>,
     bytes: usize,
     last_sequence: u64,
     acknowledged_sequence: u64,
-    delivered: Delivered,
+    delivered: DeliveredValues,
     dropped: u64,
 }
 
@@ -71,12 +72,13 @@ impl Backlog {
         self.samplings.front().map(|queued| queued.received)
     }
 
-    /// Returns the oldest samplings without removing them, and whether they are all that is queued.
+    /// Returns a batch of the oldest samplings without removing them. The flag is true if the batch holds the whole
+    /// backlog.
     pub fn batch(&self, now: Instant) -> (Batch, bool) {
         let mut batch = Batch { samplings: Vec::new(), dropped: self.dropped };
         let (mut distinct, mut series_bytes, mut value_count) = (BTreeSet::new(), 0, 0);
         for QueuedSampling { sequence, received, interval_s, values } in &self.samplings {
-            if value_count >= BATCH_VALUES || series_bytes >= BATCH_SERIES_BYTES {
+            if value_count >= FULL_BATCH_VALUES || series_bytes >= FULL_BATCH_SERIES_BYTES {
                 return (batch, false);
             }
             for (series, _) in values {
@@ -131,8 +133,9 @@ impl Backlog {
         *self = Backlog { last_sequence: self.last_sequence, dropped: self.dropped, ..Backlog::default() };
     }
 
-    /// Keeps only the newest value of each series among those received until `until`.
-    pub fn keep_newest_until(&mut self, until: Instant) {
+    /// Among the values that were received at or before `until`, keeps only the newest value of each series. Later
+    /// values are all kept.
+    pub fn drop_superseded_values(&mut self, until: Instant) {
         let (mut newer, mut superseded) = (BTreeSet::new(), Vec::new());
         for queued in self.samplings.iter_mut().rev().filter(|queued| queued.received <= until) {
             superseded.extend(queued.values.extract_if(.., |(series, _)| !newer.insert(series.clone())));

@@ -1,11 +1,12 @@
-//! The latest values that the hub has acknowledged. The site's leader keeps them for a hub that loses its memory.
+//! The latest values that the hub has acknowledged. The site's leader keeps them so that it can resend them if the hub
+//! loses its in-memory values.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::Series;
 use super::backlog::QueuedSampling;
-use super::recent::{SITE_BYTES_MAX, current_for_ms};
+use super::recent::{SITE_BYTES_MAX, value_freshness_period_ms};
 use crate::Instant;
 
 #[derive(Debug)]
@@ -16,14 +17,15 @@ struct DeliveredValue {
     value: f64,
 }
 
-/// The latest value of each series that has not ended, up to the size that the hub keeps for a site.
+/// The latest value of each series that has not ended. The total size is limited to the amount that the hub stores for
+/// one site.
 #[derive(Debug, Default)]
-pub(super) struct Delivered {
+pub(super) struct DeliveredValues {
     values: BTreeMap<Series, DeliveredValue>,
     bytes: usize,
 }
 
-impl Delivered {
+impl DeliveredValues {
     pub(super) fn is_empty(&self) -> bool {
         self.values.is_empty()
     }
@@ -44,8 +46,9 @@ impl Delivered {
     /// Forgets the values that were stale when the newest value was received, such as those of a removed node.
     pub(super) fn remove_stale(&mut self) {
         let Some(newest) = self.values.values().map(|value| value.received).max() else { return };
-        self.values
-            .retain(|_, value| newest < value.received + Duration::from_millis(current_for_ms(value.interval_s)));
+        self.values.retain(|_, value| {
+            newest < value.received + Duration::from_millis(value_freshness_period_ms(value.interval_s))
+        });
         self.bytes = self.values.keys().map(Series::cost_bytes).sum();
     }
 

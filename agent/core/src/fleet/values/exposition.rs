@@ -16,7 +16,7 @@ const DROPPED_METRIC: &str = "lictor_values_dropped_total";
 /// A response that is built one site at a time.
 #[derive(Debug, Default)]
 pub struct Exposition {
-    /// The lines of each metric, which the format requires to be adjacent.
+    /// The output lines, grouped by metric, because the format requires all lines of a metric to be adjacent.
     families: BTreeMap<String, String>,
 }
 

@@ -1,4 +1,4 @@
-//! The values that checks measure, on their way from the nodes of a site to the hub.
+//! Sends the values that checks measure from the nodes of a site to the hub.
 //!
 //! ```text
 //! selection.rs     the `values` blocks of a fleet directory
@@ -13,8 +13,8 @@
 //! remote_write.rs  the queue and the encoding of Prometheus remote write
 //! ```
 //!
-//! Values exist only in memory. No step reads the site's wall clock: a site sends the age of each sampling, and the hub
-//! subtracts that age from its own time.
+//! Values exist only in memory. The site's wall clock is never used: a site sends the age of each sampling (the values
+//! that one node measured at one time), and the hub subtracts that age from its own time.
 
 pub mod backlog;
 mod delivered;
@@ -38,12 +38,12 @@ pub use series::{InvalidSeries, Series};
 /// The limit on the total [`Series::cost_bytes`] of the series that one node sends, which allows about 600 series.
 const NODE_SERIES_BYTES_MAX: usize = 96 << 10;
 
-/// The values that one node took at one time.
+/// The values that one node measured at one time.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Sampling {
-    /// The time until the node takes these series again, in seconds.
+    /// The time until the node samples these series again, in seconds.
     pub interval_s: u32,
-    /// The values. `None` ends a series that the node no longer has.
+    /// The values. `None` marks the end of a series that the node no longer has.
     pub values: BTreeMap<Series, Option<f64>>,
 }
 
@@ -62,8 +62,8 @@ impl NodeValues {
         self.samplings.is_empty() && self.dropped == 0
     }
 
-    /// Whether all series belong to `node` and stay within its limit. A node may end all of its series and start as many
-    /// new ones at once.
+    /// Whether all series belong to `node` and stay within the size limit. Twice the node's limit is allowed, because
+    /// one message may end all of a node's series and start as many new series.
     pub fn is_valid_for(&self, node: &str) -> bool {
         let series = || self.samplings.iter().flat_map(|sampling| sampling.values.keys());
         series().all(|series| series.label("node") == Some(node))
@@ -74,7 +74,8 @@ impl NodeValues {
 /// A sampling that the site's leader has queued.
 #[derive(Clone, Debug, PartialEq)]
 pub struct AgedSampling {
-    /// The position in the leader's backlog, by which the hub recognizes a repeated sampling.
+    /// The position in the leader's backlog. The hub uses this number to detect a sampling that it has already
+    /// received.
     pub sequence: u64,
     /// The time since the leader received the sampling.
     pub age_ms: u64,

@@ -1,22 +1,24 @@
 //! Decides when a site may send a batch of values.
 //!
-//! A site sends about one batch for each interval, however many nodes it has, because the packets cost more than the
-//! values in them. A site that has used up its budget sends less often, and then only its newest values.
+//! A site sends about one batch per sampling interval, regardless of its number of nodes, because the packet overhead
+//! is larger than the values themselves. A site that has used up its traffic budget sends less often, and sends only
+//! its newest values.
 
 use std::time::Duration;
 
 use super::selection::{ValueRule, ValueSelection};
 use crate::Instant;
 
-/// The time in which the samplings of several nodes are combined.
+/// How long the leader waits for samplings from other nodes, so that it can send them in one batch.
 const GATHER_DELAY: Duration = Duration::from_millis(500);
 
-/// The number of batches that may be sent ahead of their schedule, such as the first values of new checks.
+/// The number of batches that may be sent ahead of schedule, for example to deliver the first values of new checks.
 const EARLY_BATCHES_MAX: u32 = 3;
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
-/// The time over which a monthly budget is spread: the longest month, and the one day that may be spent in advance.
+/// The period over which a monthly budget is spread: the 31 days of the longest month, plus one day, because a site may
+/// spend one day's budget in advance.
 const BUDGET_PERIOD: Duration = Duration::from_secs(32 * 24 * 3600);
 
 /// The bytes that a batch costs in addition to its payload: packet headers and acknowledgments.
@@ -28,15 +30,16 @@ pub struct Pacer {
     /// The average time between two batches.
     period: Duration,
     bytes_per_month: u64,
-    /// The time at which the batches sent so far would have been on schedule.
+    /// The time up to which batches have used the schedule. Each batch that empties the backlog adds one `period` to
+    /// this time, or to the current time if that is later.
     batches_scheduled_until: Instant,
-    /// The time at which the budget will have paid for the bytes sent so far.
+    /// The time at which the budget, which accrues at a constant rate, will cover all bytes sent so far.
     bytes_paid_until: Instant,
     exhausted_until: Option<Instant>,
 }
 
 impl Pacer {
-    /// Sets the pace for a selection. Another interval or budget takes effect at once.
+    /// Sets the pace from the intervals and budgets in `selection`. A changed interval or budget takes effect at once.
     pub fn select(&mut self, selection: &ValueSelection) {
         let rules = || selection.0.iter();
         let interval_s = rules().map(|rule| rule.interval_seconds).min().unwrap_or(1);
@@ -44,7 +47,8 @@ impl Pacer {
             true => ValueRule::default().megabytes_per_month.into(),
             false => rules().map(|rule| u64::from(rule.megabytes_per_month)).sum::<u64>(),
         };
-        // The period is shorter than the interval, so that a delay does not carry over to all later batches.
+        // Make the period 10% shorter than the sampling interval, so that one late batch does not delay all later
+        // batches.
         let (period, bytes_per_month) = (Duration::from_secs(interval_s.into()) * 9 / 10, megabytes * 1_000_000);
         if (period, bytes_per_month) != (self.period, self.bytes_per_month) {
             *self = Pacer { period, bytes_per_month, ..Pacer::default() };
@@ -57,18 +61,18 @@ impl Pacer {
         (oldest + GATHER_DELAY).max(Instant::from_start(scheduled)).max(self.exhausted_until.unwrap_or_default())
     }
 
-    /// Lets the next batch wait only for the budget.
+    /// Resets the schedule, so that only the traffic budget can delay the next batch.
     pub fn restart_schedule(&mut self) {
         self.batches_scheduled_until = Instant::default();
     }
 
-    /// The end of the pause that the last batch has caused by using up the budget.
+    /// When sending may resume, if the last batch has used up the budget.
     pub fn exhausted_until(&self) -> Option<Instant> {
         self.exhausted_until
     }
 
-    /// Counts a batch, and returns the pause that the budget now requires. The rest of a backlog that did not fit into
-    /// the batch waits only for the budget.
+    /// Charges a batch to the budget, and returns the pause that the budget then requires. If the batch did not hold
+    /// the whole backlog, the schedule does not advance, so only the budget can delay the rest of the backlog.
     pub fn charge(&mut self, payload_bytes: usize, is_whole_backlog: bool, now: Instant) -> Duration {
         if is_whole_backlog {
             self.batches_scheduled_until = self.batches_scheduled_until.max(now) + self.period;

@@ -17,17 +17,18 @@ const ALL_SITES_BYTES_MAX: usize = 256 << 20;
 
 const HOUR_MS: u64 = 3_600_000;
 
-/// How long a series is kept after it has ended, and after its last value if it has not.
+/// How long a series is kept after it has ended. A series that has not ended is kept for `SILENT_RETENTION_MS` after
+/// its last value.
 const ENDED_RETENTION_MS: u64 = HOUR_MS;
 const SILENT_RETENTION_MS: u64 = 24 * HOUR_MS;
 
-/// A value is current for this many intervals and [`CURRENT_MARGIN_MS`]. The next value may take two intervals: one
-/// until it is taken, and one until its batch is sent.
-const CURRENT_INTERVALS: u64 = 3;
-const CURRENT_MARGIN_MS: u64 = 10_000;
+/// A value stays current for this many intervals plus [`VALUE_FRESHNESS_MARGIN_MS`]. The next value may need two
+/// intervals to arrive: one until it is sampled, and one until its batch is sent.
+const VALUE_FRESHNESS_INTERVALS: u64 = 3;
+const VALUE_FRESHNESS_MARGIN_MS: u64 = 10_000;
 
-/// How far a time may lie before the site's previous time because of varying network delays and the clocks of different
-/// hub servers.
+/// How much earlier the time of a sampling may be than the time of the site's previous sampling. The tolerance allows
+/// for varying network delays, and for clock differences between hub servers.
 const TIME_TOLERANCE_MS: u64 = 60_000;
 
 /// The memory that each site may use while `site_count` sites have values. Equal shares keep one site from displacing
@@ -37,8 +38,8 @@ pub fn site_allowance_bytes(site_count: usize) -> usize {
 }
 
 /// How long a value stays current if its series has this interval and the site does not pause.
-pub(super) fn current_for_ms(interval_s: u32) -> u64 {
-    CURRENT_INTERVALS * u64::from(interval_s.min(*INTERVAL_SECONDS.end())) * 1000 + CURRENT_MARGIN_MS
+pub(super) fn value_freshness_period_ms(interval_s: u32) -> u64 {
+    VALUE_FRESHNESS_INTERVALS * u64::from(interval_s.min(*INTERVAL_SECONDS.end())) * 1000 + VALUE_FRESHNESS_MARGIN_MS
 }
 
 /// A time and a value. NaN marks the end of a series.
@@ -73,7 +74,7 @@ pub struct TimedValues {
     pub values: BTreeMap<Series, Option<f64>>,
 }
 
-/// How far a site's values have been received.
+/// The hub's progress in receiving a site's values.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 struct Progress {
     time_ms: UnixMs,
@@ -117,10 +118,10 @@ pub struct SeriesView {
 }
 
 impl RecentValues {
-    /// Adds a batch from the site's process `instance`, after which the site pauses for `pause_s`. Returns the samplings
-    /// that were not known yet. The caller must then call [`RecentValues::trim`].
+    /// Adds a batch from the site's process `instance`. `pause_s` is how long the site pauses after this batch. Returns
+    /// the samplings that were not known yet. The caller must then call [`RecentValues::trim`].
     pub fn record(&mut self, instance: u64, batch: Batch, pause_s: u32, now_ms: UnixMs) -> Vec<TimedValues> {
-        self.forget_future(now_ms);
+        self.clear_if_clock_set_back(now_ms);
         if self.progress.instance != instance {
             (self.progress.instance, self.progress.sequence) = (instance, 0);
         }
@@ -136,8 +137,8 @@ impl RecentValues {
         }
         progress.sequence = sequence;
         let time_ms = now_ms.saturating_sub(age_ms);
-        // Prometheus rejects a whole request for one sample that is out of order. Such samples come from the backlog of
-        // a former leader.
+        // Drop a sampling that is out of order, because a single such sample makes Prometheus reject the whole request.
+        // Such samples come from the backlog of a former leader.
         if time_ms.saturating_add(TIME_TOLERANCE_MS) < progress.time_ms {
             progress.dropped_at_hub += sampling.values.len() as u64;
             return None;
@@ -146,13 +147,14 @@ impl RecentValues {
         for (series, value) in &sampling.values {
             let history = self.series.entry(series.clone()).or_default();
             history.points.push((progress.time_ms, value.unwrap_or(f64::NAN)));
-            history.current_until_ms = progress.time_ms + current_for_ms(sampling.interval_s) + pause_ms;
+            history.current_until_ms = progress.time_ms + value_freshness_period_ms(sampling.interval_s) + pause_ms;
         }
         Some(TimedValues { time_ms: progress.time_ms, values: sampling.values })
     }
 
-    /// Forgets everything if the hub's clock has been set back. The old times would make all new values look outdated.
-    fn forget_future(&mut self, now_ms: UnixMs) {
+    /// Discards all series if the hub's clock has been set back. Otherwise the stored times would make all new values
+    /// look outdated.
+    fn clear_if_clock_set_back(&mut self, now_ms: UnixMs) {
         if self.progress.time_ms > now_ms.saturating_add(TIME_TOLERANCE_MS) {
             (self.progress.time_ms, self.series) = (0, BTreeMap::new());
         }
@@ -163,7 +165,7 @@ impl RecentValues {
         self.progress.time_ms
     }
 
-    /// Returns what another hub server lacks if it has all values until `known_ms`.
+    /// Returns the values to send to another hub server that already has all values up to `known_ms`.
     pub fn since(&self, known_ms: UnixMs) -> RecentValues {
         let known_ms = if known_ms > self.progress.time_ms { 0 } else { known_ms };
         let series = self.series.iter().filter_map(|(series, history)| {
@@ -176,7 +178,7 @@ impl RecentValues {
 
     /// Adds the values of another hub server, in any order. The caller must then call [`RecentValues::trim`].
     pub fn merge(&mut self, other: RecentValues, now_ms: UnixMs) {
-        self.forget_future(now_ms);
+        self.clear_if_clock_set_back(now_ms);
         if other.progress.time_ms >= self.progress.time_ms {
             self.progress = other.progress;
         }
@@ -189,8 +191,8 @@ impl RecentValues {
         }
     }
 
-    /// Removes expired series, and enforces a memory limit. Older points go first, then stale series, and only then
-    /// current values.
+    /// Removes expired series, and enforces a memory limit. To meet the limit, drops older points first, then stale
+    /// series, and only then current values.
     pub fn trim(&mut self, allowance_bytes: usize, now_ms: UnixMs) {
         let cost = |series: &Series| series.cost_bytes() + size_of::<Point>();
         self.series.retain(|_, history| history.is_retained(now_ms));

@@ -9,15 +9,16 @@ use crate::backoff::Backoff;
 use crate::fleet::Labels;
 use crate::state::tables::UnixMs;
 
-/// The size at which sites with more than an equal share of the queue lose their oldest samples.
+/// The size limit of the queue. At this size, the oldest samples are dropped from the sites that use more than an equal
+/// share of the queue.
 const QUEUE_BYTES_MAX: usize = 64 << 20;
 
 /// A request is full once it has this size before compression.
-const REQUEST_BYTES: usize = 512 << 10;
+const FULL_REQUEST_BYTES: usize = 512 << 10;
 
 /// The longest time between the samples of one request. Prometheus rejects a whole request if one sample is too old, so
 /// the backlog of a site must not share a request with fresh samples.
-const REQUEST_SPAN_MS: u64 = 5 * 60_000;
+const REQUEST_SAMPLE_SPAN_MAX_MS: u64 = 5 * 60_000;
 
 /// The NaN with which Prometheus marks the end of a series.
 const STALE_MARKER_BITS: u64 = 0x7ff0_0000_0000_0002;
@@ -25,11 +26,12 @@ const STALE_MARKER_BITS: u64 = 0x7ff0_0000_0000_0002;
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(600);
 
-/// The number of responses with status 500 after which a request is dropped. Some receivers answer an invalid sample
-/// with that status, and the request would then block all later ones.
+/// The number of responses with status 500 after which a request is dropped. Some receivers respond with that status to
+/// an invalid sample. Retrying such a request forever would block all later requests.
 const INTERNAL_ERRORS_MAX: u32 = 30;
 
-/// A `WriteRequest` in the protobuf encoding, before compression. Two encodings can be concatenated.
+/// A `WriteRequest` in the protobuf encoding, before compression. Two encoded requests can be concatenated to form one
+/// request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WriteRequest {
     /// The encoding.
@@ -92,7 +94,7 @@ struct SiteQueue {
     bytes: usize,
 }
 
-/// The numbers of samples at each stage, since the server started.
+/// The numbers of samples that are queued, and that have been sent or dropped since the server started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WriteCounts {
     /// The samples that the receiver has neither accepted nor rejected yet.
@@ -105,12 +107,13 @@ pub struct WriteCounts {
 
 /// The samples that one hub server has received from its sites and has yet to forward.
 ///
-/// Prometheus rejects a sample that is older than the last one of its series. A site that has moved between hub servers
-/// can have samples in several queues, so its samples wait while another server has older ones.
+/// Prometheus rejects a sample that is older than the latest sample of the same series. A site that has moved between
+/// hub servers can have samples in the queues of several servers. This queue therefore holds back a site's samples
+/// while another server has older samples of that site.
 #[derive(Debug, Default)]
 pub struct WriteQueue {
     sites: BTreeMap<String, SiteQueue>,
-    /// The time of each site's oldest entry, unless that entry waits for another server.
+    /// The time of each site's oldest entry. A site is omitted while another hub server has older samples of that site.
     oldest: BTreeSet<(UnixMs, String)>,
     /// The time of each site's oldest sample in the unfinished request.
     in_flight: BTreeMap<String, UnixMs>,
@@ -137,11 +140,12 @@ impl WriteQueue {
             && self.sites.get(site).is_some_and(|queue| queue.bytes > QUEUE_BYTES_MAX / self.sites.len())
             && let Some(entry) = self.pop(site)
         {
-            self.count(&entry, false);
+            self.count_finished_request(&entry, false);
         }
     }
 
-    /// Offers a site's oldest entry for the next request, or withholds it if another server has an older sample.
+    /// Makes a site's oldest entry available to the next request, unless another hub server has an older sample of that
+    /// site.
     fn schedule(&mut self, site: &str) {
         let Some(time_ms) = self.oldest_queued_ms(site) else { return };
         if self.siblings.values().any(|sites| sites.get(site).is_some_and(|other_ms| *other_ms < time_ms)) {
@@ -188,13 +192,13 @@ impl WriteQueue {
         Some(entry)
     }
 
-    /// Takes the oldest samples. The caller must pass the result to [`WriteQueue::finish`] before it takes more, because
-    /// the samples of a series must arrive in order.
+    /// Takes the oldest samples. The caller must pass the result to [`WriteQueue::finish`] before it takes more,
+    /// because the samples of a series must arrive in order.
     pub fn take_request(&mut self) -> Option<WriteRequest> {
         let (mut request, first_ms) = (WriteRequest::default(), self.oldest.first()?.0);
-        while request.body.len() < REQUEST_BYTES
+        while request.body.len() < FULL_REQUEST_BYTES
             && let Some((time_ms, site)) = self.oldest.first().cloned()
-            && time_ms.abs_diff(first_ms) <= REQUEST_SPAN_MS
+            && time_ms.abs_diff(first_ms) <= REQUEST_SAMPLE_SPAN_MAX_MS
             && let Some(entry) = self.pop(&site)
         {
             self.in_flight.entry(site).or_insert(time_ms);
@@ -206,11 +210,11 @@ impl WriteQueue {
 
     /// Counts the samples of a request as sent or as dropped. Returns the sites that they came from.
     pub fn finish(&mut self, request: &WriteRequest, is_accepted: bool) -> Vec<String> {
-        self.count(request, is_accepted);
+        self.count_finished_request(request, is_accepted);
         std::mem::take(&mut self.in_flight).into_keys().collect()
     }
 
-    fn count(&mut self, request: &WriteRequest, is_accepted: bool) {
+    fn count_finished_request(&mut self, request: &WriteRequest, is_accepted: bool) {
         self.counts.queued -= request.samples;
         *if is_accepted { &mut self.counts.sent } else { &mut self.counts.dropped } += request.samples;
     }
@@ -245,7 +249,8 @@ impl Attempts {
         self.internal_errors += u32::from(status == Some(500));
         match status {
             Some(200..=299) => Verdict::Accepted,
-            // An operator can repair a rejected credential, or a receiver that is not enabled.
+            // Also retry after 401, 403 and 404, because an operator can fix a rejected credential or enable the
+            // receiver.
             None | Some(401 | 403 | 404 | 408 | 429 | 500..=599) if self.internal_errors < INTERNAL_ERRORS_MAX => {
                 let backoff = RETRY_BACKOFF.delay_after_doublings(self.failures);
                 self.failures = self.failures.saturating_add(1);

@@ -1,4 +1,4 @@
-//! Decides when a node takes which values.
+//! Decides when a node samples its values, and which values it samples.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -8,7 +8,7 @@ use super::{NODE_SERIES_BYTES_MAX, NodeValues, Sampling, Series};
 use crate::Instant;
 
 /// The shortest time between two searches for the first values of new checks.
-const SEARCH_DELAY_MIN: Duration = Duration::from_secs(1);
+const NEW_SERIES_SEARCH_DELAY_MIN: Duration = Duration::from_secs(1);
 
 /// The latest value of one metric of a check.
 #[derive(Clone, Debug)]
@@ -24,18 +24,18 @@ pub struct Reading<'a> {
 }
 
 /// The selected values, each with its interval in seconds.
-type Selected = BTreeMap<Series, (u32, f64)>;
+type SelectedValues = BTreeMap<Series, (u32, f64)>;
 
-/// The sampling schedule of one node. The caller keeps the result of [`Sampler::sample`] only if the leader has
-/// received the values, so that a failed attempt is repeated with fresh values.
+/// The sampling schedule of one node. [`Sampler::sample`] returns an updated schedule. The caller adopts that schedule
+/// only after the leader has received the values, so a failed attempt is repeated with fresh values.
 #[derive(Clone, Debug, Default)]
 pub struct Sampler {
     selection: ValueSelection,
     /// When the node's definitions last changed.
     changed: Instant,
-    /// The next sampling of each interval.
+    /// For each interval in seconds, when the next sampling is due.
     due: BTreeMap<u32, Instant>,
-    /// The series that have been sent and not ended, each with its interval.
+    /// The series that the node has sent and has not yet marked as ended, each with its interval.
     sent: BTreeMap<Series, u32>,
 }
 
@@ -52,14 +52,16 @@ impl Sampler {
         self.selection.is_empty() && self.sent.is_empty()
     }
 
-    /// When to sample next. After a change, the node also searches for new series at doubling delays, so that the first
-    /// value of a check does not wait for a whole interval.
+    /// Returns the time of the next sampling. After its definitions change, the node also searches for new series
+    /// between the regular samplings, and doubles the delay after each search. The first value of a new check therefore
+    /// does not wait for a whole interval.
     pub fn next_sampling(&self, now: Instant) -> Option<Instant> {
-        let search = now + now.saturating_since(self.changed).max(SEARCH_DELAY_MIN);
+        let search = now + now.saturating_since(self.changed).max(NEW_SERIES_SEARCH_DELAY_MIN);
         self.due.values().min().map(|due| search.min(*due))
     }
 
-    /// Returns the values that are due or new and the series that have ended, together with the state after sending.
+    /// Returns the message to send, and the sampler's state after that message has been sent. The message holds the
+    /// values that are due or new, and the end markers of series that have ended.
     pub fn sample(&self, readings: &[Reading<'_>], now: Instant) -> (NodeValues, Sampler) {
         let due: BTreeSet<u32> = self.due.iter().filter(|(_, due)| **due <= now).map(|(every, _)| *every).collect();
         let (selected, dropped) = self.select_readings(readings, &due);
@@ -82,9 +84,10 @@ impl Sampler {
         (NodeValues { samplings, dropped }, next)
     }
 
-    /// Returns the selected values within the node's limit, and the number of due values beyond it.
-    fn select_readings(&self, readings: &[Reading<'_>], due: &BTreeSet<u32>) -> (Selected, u32) {
-        let (mut selected, mut bytes, mut dropped) = (Selected::new(), 0, 0);
+    /// Returns the selected values that fit within the node's size limit, and the number of values that were due but
+    /// had to be dropped.
+    fn select_readings(&self, readings: &[Reading<'_>], due: &BTreeSet<u32>) -> (SelectedValues, u32) {
+        let (mut selected, mut bytes, mut dropped) = (SelectedValues::new(), 0, 0);
         for reading in readings.iter().filter(|reading| reading.value.is_finite()) {
             let Some(interval_s) = self.selection.interval_of(reading.check, reading.metric) else { continue };
             match Series::new(reading.metric, reading.labels.iter().copied()) {
@@ -101,7 +104,7 @@ impl Sampler {
     }
 }
 
-/// Returns the first time after `now` on the schedule that includes `due`.
+/// Advances `due` by whole intervals until it is later than `now`.
 fn next_due_time(due: Instant, interval_s: u32, now: Instant) -> Instant {
     let interval_s = u64::from(interval_s.max(1));
     let periods = if due > now { 0 } else { now.saturating_since(due).as_secs() / interval_s + 1 };

@@ -1,7 +1,7 @@
 //! The `values` blocks of a fleet directory, which select the values that a site sends.
 //!
-//! A block travels as a key below [`KEY_PREFIX`]. Hubs and sites of version 0.7 therefore accept it, and plans, rollouts
-//! and permissions treat it like any other key.
+//! A block is delivered as a key under [`KEY_PREFIX`]. Hubs and sites of version 0.7 therefore accept the block. Plans,
+//! rollouts and permissions treat it like any other key.
 
 use std::ops::RangeInclusive;
 
@@ -34,7 +34,7 @@ pub struct ValueRule {
     pub metrics: Vec<String>,
     /// The time between two samplings.
     pub interval_seconds: u32,
-    /// What the block adds to the site's traffic budget for values.
+    /// The amount that the block adds to the site's traffic budget for values.
     pub megabytes_per_month: u32,
 }
 
@@ -62,7 +62,7 @@ impl ValueRule {
     /// Validates the block.
     ///
     /// # Errors
-    /// The first invalid field.
+    /// Returns an error for the first invalid field.
     pub fn check(&self) -> Result<(), RuleError> {
         for (field, patterns) in [("checks", &self.checks), ("metrics", &self.metrics)] {
             let is_valid = |pattern: &String| (1..=PATTERN_BYTES_MAX).contains(&pattern.len());
@@ -102,8 +102,8 @@ impl ValueSelection {
 }
 
 impl State {
-    /// The `values` blocks of the applied bundle. A key that is not a valid block selects nothing. Topic:
-    /// [`crate::fleet::applied::topic`].
+    /// Returns the `values` blocks of the applied bundle. A key that does not hold a valid block selects nothing. To
+    /// watch for changes, use [`crate::fleet::applied::topic`].
     pub fn value_selection(&self) -> ValueSelection {
         let items = self.applied_items(crate::fleet::applied::item_id(ItemKind::Key, KEY_PREFIX));
         let rules = items.filter(|item| item.content.size <= RULE_BYTES_MAX).filter_map(|item| {

@@ -18,7 +18,7 @@ const SEPARATOR: char = '\0';
 /// The prefix of every exported metric name, so that a site cannot imitate the metrics of other programs.
 const EXPORTED_NAME_PREFIX: &str = "lictor_check_";
 
-/// The label for the site's name. The site's own labels get this name as a prefix.
+/// The label that holds the site's name. It is also the prefix for the site's registry labels, as in `site_ring`.
 const SITE_LABEL: &str = "site";
 
 /// A metric name with its labels. A series cannot have a label that the hub or Prometheus adds. Cheap to clone.
@@ -47,7 +47,7 @@ fn is_permitted_label(name: &str) -> bool {
 
 impl Series {
     /// Builds a series. A label whose name is reserved or already taken gets the prefix `exported_`, as in Prometheus.
-    /// A label with an empty value takes its name, but is omitted.
+    /// A label with an empty value is omitted, but its name still counts as taken.
     ///
     /// # Errors
     /// The name is empty, or the result is too long.

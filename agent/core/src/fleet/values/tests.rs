@@ -86,7 +86,7 @@ fn a_node_cannot_send_the_series_of_another_node() {
 }
 
 #[test]
-fn only_selected_values_are_taken_once_per_interval() {
+fn a_node_samples_only_the_selected_values_and_does_so_once_per_interval() {
     let mut sampler = sampler_for(ValueRule { metrics: vec!["cel*".into()], ..ValueRule::default() });
     let (mut now, mut taken) = (at(0), Vec::new());
     while now < at(1000) {
@@ -105,7 +105,7 @@ fn the_first_value_of_a_new_check_does_not_wait_for_the_interval() {
 }
 
 #[test]
-fn removing_the_selection_ends_each_series_and_stops_sampling() {
+fn sampling_stops_and_every_series_ends_when_the_value_selection_is_cleared() {
     let readings = [reading("celsius", 4.0)];
     let (_, mut sampler) = sampler_for(ValueRule::default()).sample(&readings, at(0));
     sampler.select(ValueSelection::default(), at(5));
@@ -115,7 +115,7 @@ fn removing_the_selection_ends_each_series_and_stops_sampling() {
 }
 
 #[test]
-fn values_beyond_the_limit_of_a_node_are_counted() {
+fn values_beyond_the_size_limit_of_a_node_are_counted_as_dropped() {
     let names: Vec<String> = (0..2000).map(|number| format!("m{number}")).collect();
     let readings: Vec<_> = names.iter().map(|name| reading(name, 1.0)).collect();
     let (values, _) = sampler_for(ValueRule::default()).sample(&readings, at(0));
@@ -174,11 +174,11 @@ fn the_hub_policy_hides_the_values_of_nodes_and_services() {
 }
 
 #[test]
-fn thinning_keeps_the_newest_value_of_each_series_and_all_later_values() {
+fn backlog_compaction_keeps_only_the_newest_value_per_series_up_to_the_cutoff() {
     let mut backlog = Backlog::default();
     backlog.push(node_values(&[("a", Some(1.0)), ("b", Some(1.0))]), None, at(1));
     (2..=4).for_each(|second| backlog.push(node_values(&[("a", Some(second as f64))]), None, at(second)));
-    backlog.keep_newest_until(at(3));
+    backlog.drop_superseded_values(at(3));
     let (batch, _) = backlog.batch(at(4));
     let kept: Vec<_> = batch.samplings.into_iter().map(|aged| aged.sampling).collect();
     assert_eq!(kept, [("b", Some(1.0)), ("a", Some(3.0)), ("a", Some(4.0))].map(|value| sampling(&[value])));
@@ -197,7 +197,7 @@ fn batches_in_a_month(rule: ValueRule, payload_bytes: usize) -> usize {
 }
 
 #[test]
-fn many_nodes_cause_about_one_batch_per_interval() {
+fn a_site_sends_about_one_batch_per_interval_even_with_many_nodes() {
     assert!((8928..10_000).contains(&batches_in_a_month(ValueRule::default(), 50)));
 }
 
@@ -208,7 +208,7 @@ fn a_site_stays_within_its_monthly_budget() {
 }
 
 #[test]
-fn ten_known_values_take_less_than_70_bytes() {
+fn ten_values_are_encoded_in_less_than_70_bytes_if_their_series_were_sent_before() {
     let values = (0..10).map(|number| (series(&format!("celsius{number}")), Some(-18.5 + f64::from(number)))).collect();
     let sampling = Sampling { interval_s: 300, values };
     let batch = Batch { samplings: vec![AgedSampling { sequence: 9000, age_ms: 500, sampling }], dropped: 0 };
@@ -218,7 +218,7 @@ fn ten_known_values_take_less_than_70_bytes() {
 }
 
 #[test]
-fn a_stream_carries_series_that_never_repeat() {
+fn a_stream_keeps_working_when_every_batch_has_new_series() {
     let (mut backlog, mut encoder, mut decoder) =
         (Backlog::default(), BatchEncoder::default(), BatchDecoder::default());
     for round in 0..10 {
@@ -233,7 +233,7 @@ fn a_stream_carries_series_that_never_repeat() {
 }
 
 #[test]
-fn the_hub_limits_the_series_of_a_stream() {
+fn the_hub_rejects_a_batch_with_too_many_series() {
     let mut decoder = BatchDecoder::default();
     let oversized = AgedSampling { sequence: 1, age_ms: 0, sampling: numbered_sampling("m", 5000) };
     let encoded = BatchEncoder::default().encode(&Batch { samplings: vec![oversized], dropped: 0 });
@@ -242,19 +242,19 @@ fn the_hub_limits_the_series_of_a_stream() {
 
 proptest! {
     #[test]
-    fn a_value_arrives_unchanged(value in prop_oneof![-1e300..1e300_f64, (-99_999..99_999_i32).prop_map(|n| f64::from(n) / 100.0)]) {
+    fn a_value_is_unchanged_after_encoding_and_decoding(value in prop_oneof![-1e300..1e300_f64, (-99_999..99_999_i32).prop_map(|n| f64::from(n) / 100.0)]) {
         let sent = batch(1, 0, &[("a", Some(value))]);
         prop_assert_eq!(BatchDecoder::default().decode(&BatchEncoder::default().encode(&sent)).unwrap(), sent);
     }
 
     #[test]
-    fn any_labels_give_a_valid_series(labels in prop::collection::vec(("(site|job|__|0|)[a_.-]{0,2}", "(?s).{0,3}"), 0..8)) {
+    fn a_series_can_be_built_from_arbitrary_label_names(labels in prop::collection::vec(("(site|job|__|0|)[a_.-]{0,2}", "(?s).{0,3}"), 0..8)) {
         prop_assert!(Series::new("a", labels.iter().map(|(name, value)| (name.as_str(), value.as_str()))).is_ok());
     }
 }
 
 #[test]
-fn the_hub_dates_a_sampling_by_its_age_and_ignores_a_repetition() {
+fn the_hub_derives_sample_timestamps_from_their_age_and_ignores_duplicates() {
     let mut values = RecentValues::default();
     let accepted = values.record(7, batch(1, 90_000, &[("a", Some(1.0))]), 0, NOW_MS);
     assert_eq!(accepted.iter().map(|timed| timed.time_ms).collect::<Vec<_>>(), [NOW_MS - 90_000]);
@@ -263,7 +263,7 @@ fn the_hub_dates_a_sampling_by_its_age_and_ignores_a_repetition() {
 }
 
 #[test]
-fn the_times_of_a_site_never_go_back() {
+fn sample_timestamps_never_decrease_within_a_site() {
     let mut values = RecentValues::default();
     let mut record = |sequence, age_ms| {
         values.record(7, batch(sequence, age_ms, &[("a", Some(1.0))]), 0, NOW_MS).first().map(|timed| timed.time_ms)
@@ -281,7 +281,7 @@ fn values_still_arrive_after_the_clock_of_the_hub_is_set_back() {
 }
 
 #[test]
-fn a_series_vanishes_when_it_ends_or_misses_three_intervals() {
+fn a_series_expires_after_an_explicit_end_or_three_intervals_without_a_value() {
     let mut values = RecentValues::default();
     values.record(7, batch(1, 0, &[("a", Some(1.0)), ("b", Some(1.0))]), 0, NOW_MS);
     values.record(7, batch(2, 0, &[("b", None)]), 0, NOW_MS);
@@ -291,14 +291,14 @@ fn a_series_vanishes_when_it_ends_or_misses_three_intervals() {
 }
 
 #[test]
-fn a_value_stays_current_during_a_pause_for_the_budget() {
+fn a_value_stays_current_while_the_site_pauses_to_stay_within_its_budget() {
     let mut values = RecentValues::default();
     values.record(7, batch(1, 0, &[("a", Some(1.0))]), 3600, NOW_MS);
     assert_eq!(current_names(&values, NOW_MS + 3_600_000), ["a"]);
 }
 
 #[test]
-fn a_site_beyond_its_memory_allowance_loses_history_before_current_values() {
+fn old_values_are_dropped_before_current_values_if_a_site_exceeds_its_memory_limit() {
     let (mut values, allowance) = (RecentValues::default(), site_allowance_bytes(20_000));
     let mut record = |sequence, count| {
         let samplings = vec![AgedSampling { sequence, age_ms: 0, sampling: numbered_sampling("m", count) }];
@@ -313,7 +313,7 @@ fn a_site_beyond_its_memory_allowance_loses_history_before_current_values() {
 }
 
 #[test]
-fn hub_servers_agree_whatever_the_order_of_their_updates() {
+fn hub_servers_converge_on_the_same_values_even_if_updates_arrive_out_of_order() {
     let (mut holder, mut other) = (RecentValues::default(), RecentValues::default());
     holder.record(7, batch(1, 1000, &[("a", Some(1.0)), ("b", Some(1.0))]), 0, NOW_MS);
     let first = holder.since(0);
@@ -330,7 +330,7 @@ fn hub_servers_agree_whatever_the_order_of_their_updates() {
 }
 
 #[test]
-fn the_exposition_groups_metrics_and_escapes_the_labels_of_sites() {
+fn prometheus_output_is_grouped_by_metric_and_has_escaped_site_labels() {
     let (mut values, mut exposition) = (RecentValues::default(), Exposition::default());
     values.record(7, batch(1, 0, &[("celsius", Some(-18.5))]), 0, NOW_MS);
     exposition.add_site("a", &Labels::from([("shop-name".into(), r#"\"x"#.into())]), &values, NOW_MS);
@@ -348,7 +348,7 @@ fn timed(time_ms: u64, count: usize) -> [TimedValues; 1] {
 }
 
 #[test]
-fn a_backlog_does_not_share_a_request_with_fresh_samples() {
+fn old_samples_and_fresh_samples_are_sent_in_separate_requests() {
     let mut queue = WriteQueue::default();
     queue.push("a", &Labels::new(), &timed(NOW_MS, 1));
     queue.push("b", &Labels::new(), &timed(NOW_MS - 7_200_000, 2));
@@ -358,7 +358,7 @@ fn a_backlog_does_not_share_a_request_with_fresh_samples() {
 }
 
 #[test]
-fn a_site_that_fills_the_queue_displaces_only_its_own_samples() {
+fn a_full_queue_drops_only_the_samples_of_the_site_that_filled_it() {
     let (mut queue, large) = (WriteQueue::default(), BTreeMap::from([("x".to_owned(), "x".repeat(1 << 20))]));
     queue.push("quiet", &Labels::new(), &timed(0, 3));
     (0..70).for_each(|ms| queue.push("busy", &large, &timed(NOW_MS + ms, 1)));
@@ -367,7 +367,7 @@ fn a_site_that_fills_the_queue_displaces_only_its_own_samples() {
 }
 
 #[test]
-fn the_samples_of_a_site_that_moves_between_servers_are_sent_in_order() {
+fn samples_are_sent_in_order_when_a_site_moves_between_servers() {
     let mut queues = [WriteQueue::default(), WriteQueue::default()];
     for (server, count) in [(0, 1), (1, 2), (0, 3)] {
         queues[server].push("shop", &Labels::new(), &timed(NOW_MS + count as u64, count));
@@ -389,7 +389,7 @@ fn the_samples_of_a_site_that_moves_between_servers_are_sent_in_order() {
 }
 
 #[test]
-fn only_the_moved_site_waits_and_only_while_the_other_server_is_reachable() {
+fn a_server_delays_only_the_samples_of_a_moved_site_and_only_while_the_other_server_is_reachable() {
     let mut queue = WriteQueue::default();
     queue.set_sibling_progress(7, "moved", Some(NOW_MS - 1));
     queue.push("moved", &Labels::new(), &timed(NOW_MS, 1));
@@ -401,7 +401,7 @@ fn only_the_moved_site_waits_and_only_while_the_other_server_is_reachable() {
 }
 
 #[test]
-fn only_failures_that_the_samples_did_not_cause_are_retried() {
+fn a_failed_request_is_retried_only_if_its_samples_are_not_the_cause() {
     let judge = |status| Attempts::default().judge(status, None);
     assert_eq!([Some(204), Some(400), Some(413)].map(judge), [Verdict::Accepted, Verdict::Rejected, Verdict::Rejected]);
     for status in [Some(401), Some(403), Some(404), Some(408), Some(429), Some(503), None] {
@@ -412,7 +412,7 @@ fn only_failures_that_the_samples_did_not_cause_are_retried() {
 }
 
 #[test]
-fn a_request_that_always_causes_an_internal_error_is_dropped() {
+fn a_request_is_dropped_if_it_keeps_failing_with_status_500() {
     let gives_up = |status| {
         let mut attempts = Attempts::default();
         (0..1000).any(|_| attempts.judge(Some(status), None) == Verdict::Rejected)

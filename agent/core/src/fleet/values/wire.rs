@@ -1,27 +1,30 @@
 //! The messages that carry values from a site to its hub.
 //!
 //! The site opens a stream with a ping whose [trailer](crate::fleet::trailer) is [`OpenValueStream`]. A hub of version
-//! 0.7 answers it like any ping. Each later message is a [`BatchHead`] and a batch, which the hub acknowledges with an
-//! empty message. The name of a series crosses a stream once, and a number stands for it afterwards.
+//! 0.7 treats this ping like any other ping. Each later message consists of a [`BatchHead`] and a batch, and the hub
+//! acknowledges it with an empty message. The site sends the name of a series once. After that, a number identifies the
+//! series until the stream ends or the site restarts the numbering.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::backlog::{BATCH_SERIES_BYTES, BATCH_VALUES};
+use super::backlog::{FULL_BATCH_SERIES_BYTES, FULL_BATCH_VALUES};
 use super::{AgedSampling, Batch, NODE_SERIES_BYTES_MAX, Sampling, Series};
 
 /// The size limit of an encoded batch, both before and after compression.
 pub const BATCH_BYTES_MAX: usize = 512 << 10;
 
-/// The largest total cost of the series in one batch.
-const BATCH_SERIES_BYTES_MAX: usize = BATCH_SERIES_BYTES + 2 * NODE_SERIES_BYTES_MAX;
+/// The maximum total `Series::cost_bytes` of the series in one batch.
+const BATCH_SERIES_BYTES_MAX: usize = FULL_BATCH_SERIES_BYTES + 2 * NODE_SERIES_BYTES_MAX;
 
-/// The largest number of values in one batch: a batch that is almost full, and the largest sampling.
-const BATCH_VALUES_MAX: usize = 3 * BATCH_VALUES;
+/// The maximum number of values in one batch. The limit allows for the largest sampling to be added to a batch that is
+/// almost full.
+const BATCH_VALUES_MAX: usize = 3 * FULL_BATCH_VALUES;
 
-/// The total cost of a stream's numbered series at which the site starts to number them afresh.
-const NUMBERED_BYTES_MAX: usize = 256 << 10;
+/// The limit on the total `Series::cost_bytes` of the series that have a number on one stream. At this limit, the site
+/// restarts the numbering.
+const NUMBERED_SERIES_BYTES_MAX: usize = 256 << 10;
 
 /// The trailer of the ping that opens a stream of values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,7 +32,8 @@ const NUMBERED_BYTES_MAX: usize = 256 << 10;
 pub struct OpenValueStream {
     /// A random ID of the sending process, whose backlog assigns the sequence numbers.
     pub values_instance: u64,
-    /// The highest sequence number that the hub has acknowledged. Remote write skips the samplings up to it.
+    /// The highest sequence number that the hub has acknowledged. The hub excludes the samplings up to this number from
+    /// Prometheus remote write.
     #[serde(default)]
     pub acknowledged_sequence: u64,
 }
@@ -43,7 +47,7 @@ pub struct ValueStreamAccepted {
     pub has_no_values: bool,
 }
 
-/// The start of a message with a batch.
+/// The header of a message that contains a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BatchHead {
     /// Whether the batch is compressed with DEFLATE.
@@ -52,7 +56,8 @@ pub struct BatchHead {
     pub pause_s: u32,
 }
 
-/// A value. Most measurements have few decimals, and then take 2 to 4 bytes instead of 9.
+/// An encoded value. Most measurements have few decimal places, so they fit into `Thousandths` and take 2 to 4 bytes
+/// instead of 9.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 enum WireValue {
     Ended,
@@ -86,9 +91,9 @@ struct WireSampling {
 
 #[derive(Serialize, Deserialize)]
 struct WireBatch {
-    /// Whether the numbers of all earlier series are void.
+    /// Whether the numbering restarts with this batch, which invalidates the numbers of all earlier series.
     restarts_numbering: bool,
-    /// The series that get the next numbers.
+    /// The series that have no number yet. They get the next unused numbers.
     new_series: Vec<Series>,
     dropped: u64,
     samplings: Vec<WireSampling>,
@@ -104,7 +109,7 @@ pub struct BatchEncoder {
 impl BatchEncoder {
     /// Encodes the next batch of the stream.
     pub fn encode(&mut self, batch: &Batch) -> Vec<u8> {
-        let restarts_numbering = self.bytes > NUMBERED_BYTES_MAX;
+        let restarts_numbering = self.bytes > NUMBERED_SERIES_BYTES_MAX;
         if restarts_numbering {
             *self = BatchEncoder::default();
         }
@@ -139,7 +144,7 @@ pub enum BatchError {
     /// The batch or one of its series cannot be decoded.
     #[error("the batch of values is malformed: {0}")]
     Malformed(#[from] postcard::Error),
-    /// A value has a number that stands for no series.
+    /// A value refers to a series by an unknown number.
     #[error("the batch of values refers to an unknown series")]
     UnknownSeries,
     /// The batch exceeds a limit.
@@ -166,7 +171,7 @@ impl BatchDecoder {
         }
         self.bytes += new_series.iter().map(Series::cost_bytes).sum::<usize>();
         let value_count: usize = samplings.iter().map(|sampling| sampling.values.len().max(1)).sum();
-        if self.bytes > NUMBERED_BYTES_MAX + BATCH_SERIES_BYTES_MAX || value_count > BATCH_VALUES_MAX {
+        if self.bytes > NUMBERED_SERIES_BYTES_MAX + BATCH_SERIES_BYTES_MAX || value_count > BATCH_VALUES_MAX {
             return Err(BatchError::TooLarge);
         }
         self.series.extend(new_series);

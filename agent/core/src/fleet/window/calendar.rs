@@ -27,7 +27,7 @@ pub enum WindowState {
     Invalid(String),
 }
 
-/// The window that decides when a site may be changed.
+/// The name and state of the window that determines when a site may be changed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WindowStatus {
     /// The name of the window.
@@ -115,8 +115,9 @@ impl Calendar {
         states.min().map(|(state, name)| WindowStatus { name: name.clone(), state })
     }
 
-    /// Whether any earlier result of [`Calendar::status`] may differ between these two times. The cost depends on the
-    /// number of windows and time zones, and not on the number of sites.
+    /// Whether the window status of a site may differ between these two times. The result is valid only for sites for
+    /// which [`Calendar::status`] has been called. The cost depends on the number of windows and time zones, and not on
+    /// the number of sites.
     pub fn differs_between(&self, one_ms: UnixMs, other_ms: UnixMs) -> bool {
         let zones = self.zones.lock();
         self.windows.iter().any(|(_, window, schedule)| {

@@ -18,14 +18,14 @@ const UNDONE_REVISIONS_MAX: usize = 32;
 pub struct Exemptions {
     /// Whether an operator has declared the rollout an emergency.
     pub is_emergency: bool,
-    /// Whether the rollout's previous revision became stable through an emergency.
+    /// Whether the rollout's previous revision became stable through an emergency rollout.
     pub(super) follows_emergency: bool,
     /// The revisions of earlier rollouts that were undone, oldest first.
     undone: Vec<RevisionId>,
 }
 
-/// The exemption that is stored with a site whose labels were changed in an emergency. It covers the site's target at
-/// that time, and no later rollout.
+/// The exemption that is stored with a site when its labels are changed in an emergency. The exemption applies only to
+/// the site's target revision at that time, and not to later rollouts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct EmergencyRelabeling {
@@ -43,7 +43,7 @@ impl EmergencyRelabeling {
 
 impl Rollout {
     /// Returns the exemptions of the rollout that follows this one and rolls out `revision`.
-    pub fn exemptions_of_next(&self, revision: RevisionId, is_emergency: bool) -> Exemptions {
+    pub fn next_rollout_exemptions(&self, revision: RevisionId, is_emergency: bool) -> Exemptions {
         let (was_undone, exemptions) = (self.phase == Phase::Undone, &self.exemptions);
         let mut undone: Vec<RevisionId> = self.undone_revisions().filter(|undone| *undone != revision).collect();
         undone.drain(..undone.len().saturating_sub(UNDONE_REVISIONS_MAX));
@@ -51,8 +51,9 @@ impl Rollout {
         Exemptions { is_emergency, follows_emergency, undone }
     }
 
-    /// Whether a site may change from the revision `running` to the revision `next` while its window is closed. A
-    /// change within one revision comes from a relabeling, and waits even if the revision was an emergency.
+    /// Whether a site may change from the revision `running` to the revision `next` while its window is closed. If both
+    /// are the same revision, the change comes from new labels. Such a change waits for the window even if the revision
+    /// was rolled out as an emergency, unless the relabeling was an emergency too.
     pub fn is_exempt_from_windows(&self, site: &Site, running: RevisionId, next: RevisionId) -> bool {
         let is_urgent = self.is_urgent(next);
         let is_undo = self.undone_revisions().any(|undone| undone == running);
@@ -67,13 +68,13 @@ impl Rollout {
         is_emergency && revision == self.to || follows_emergency && revision == self.from
     }
 
-    /// The revisions whose rollouts were undone, as far as they are remembered.
+    /// The revisions whose rollouts were undone. Only the most recent ones are remembered.
     pub fn undone_revisions(&self) -> impl Iterator<Item = RevisionId> {
         self.exemptions.undone.iter().copied().chain((self.phase == Phase::Undone).then_some(self.to))
     }
 
-    /// Whether a site without a revision is new. Before a fleet's first rollout, its established sites have no revision
-    /// either.
+    /// Whether a site without a revision counts as new. Not every such site is new: before a fleet's first rollout,
+    /// established sites have no revision either.
     fn treats_as_new(&self, site: &Site) -> bool {
         self.from != 0 || site.device.as_ref().is_some_and(|device| device.since_ms > self.started_ms)
     }

@@ -12,7 +12,8 @@ use crate::watch::Topic;
 
 const DOCUMENT_ID: &str = "windows";
 
-/// The maximum number of windows. This many windows with the largest selectors fit into one command.
+/// The maximum number of windows. At this limit, all windows still fit into one command, even with selectors of the
+/// maximum size.
 const WINDOWS_MAX: usize = 48;
 
 /// The weekly times at which the hub may change some sites.
@@ -29,7 +30,7 @@ pub struct Window {
     pub end: String,
     /// The IANA time zone of all selected sites, such as `Europe/Zurich`.
     pub time_zone: String,
-    /// The key of the label that holds each site's time zone. Excludes `time_zone`.
+    /// The key of the label that holds each site's time zone. Mutually exclusive with `time_zone`.
     pub time_zone_label: String,
 }
 
@@ -52,7 +53,7 @@ pub enum WindowError {
     /// The window would never be open.
     #[error("Start and End must differ: for a whole day, use 00:00 and 24:00")]
     Empty,
-    /// The window has no source of its time zone, or has two.
+    /// The window sets neither `TimeZone` nor `TimeZoneLabel`, or sets both.
     #[error("set either TimeZone, such as Europe/Zurich, or TimeZoneLabel, the label that holds each site's time zone")]
     ZoneSource,
     /// `TimeZone` is not in the time zone database.
@@ -102,8 +103,8 @@ pub fn list(state: &State) -> BTreeMap<String, Window> {
     load(state).unwrap_or_default()
 }
 
-/// Creates or replaces a window. The caller must first reach [`crate::level::SAFE_ROLLOUTS`], because older servers
-/// ignore windows.
+/// Creates or replaces a window. The caller must first ensure that the datacenter has reached the feature level
+/// [`crate::level::SAFE_ROLLOUTS`], because older servers ignore windows.
 ///
 /// # Errors
 /// [`WindowError`].

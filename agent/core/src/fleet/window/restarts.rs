@@ -1,7 +1,8 @@
-//! Which nodes of a site may restart for a release while the site's window is closed, and which sites wait to restart.
+//! Decides which nodes of a site may restart for a release while the site's maintenance window is closed. Also finds
+//! the sites that are waiting to restart.
 //!
-//! An emergency permits a restart only at the sites whose release it changes. The rules read only replicated state, so
-//! all hub servers agree, also after a restart.
+//! An emergency rollout permits a restart at a site only if the rollout changes that site's release. The rules read
+//! only replicated state, so all hub servers agree, even after a server has restarted.
 
 use std::sync::Arc;
 
@@ -15,16 +16,16 @@ use crate::fleet::rollout::{Phase, Rollout};
 use crate::state::State;
 use crate::state::tables::UnixMs;
 
-/// How long after its admission a new site may restart for the release of its first revision.
-const NEW_SITE_RESTART_TIME_MS: u64 = 3_600_000;
+/// The period after admission during which a new site may restart for the release in its first revision.
+const NEW_SITE_RESTART_GRACE_PERIOD_MS: u64 = 3_600_000;
 
 /// Which nodes of a site may restart for a release.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RestartPermission {
-    /// The site's window is open, or does not apply.
+    /// All nodes may restart, because the site's window is open or does not apply.
     #[default]
     All,
-    /// Only the nodes that run the release of an undone rollout.
+    /// Only the nodes that run the release of an undone rollout may restart.
     UndoOnly,
     /// The nodes must wait for the window.
     Nobody,
@@ -40,17 +41,19 @@ pub struct RestartRules {
     releases: Arc<ReleaseHistory>,
 }
 
-/// The revisions around a rollout, reduced to their releases. Each is `None` if it is unknown.
+/// The revisions before and after a rollout, with all items removed except releases. A field is `None` if its revision
+/// is unknown.
 #[derive(Debug, Default)]
 struct ReleaseHistory {
-    /// The revision that `from` replaced, if that was an emergency.
+    /// The revision that `from` replaced, if `from` was rolled out as an emergency.
     before_emergency: Option<Revision>,
     from: Option<Revision>,
     to: Option<Revision>,
 }
 
 impl RestartRules {
-    /// Returns the rules for `state`. This decodes up to three revisions if the latest rollout is a new one.
+    /// Returns the rules for `state`. If a new rollout has started since `self` was loaded, this method decodes up to
+    /// three revisions.
     pub fn reloaded(&self, state: &State) -> RestartRules {
         let Some(head) = state.rollout_head() else { return RestartRules::default() };
         let rollout = head.rollout;
@@ -61,11 +64,12 @@ impl RestartRules {
         RestartRules { rollout, is_delivering: state.delivery_hold().is_none(), releases }
     }
 
-    /// Which nodes of a site that has applied `revision` may restart for its releases.
+    /// Returns which nodes of a site may restart for the releases in `revision`, which is the site's applied revision.
     pub fn permission(&self, name: &str, site: &Site, revision: RevisionId, now_ms: UnixMs) -> RestartPermission {
         let rollout = &self.rollout;
         let is_new = site.device.as_ref().is_some_and(|device| {
-            device.since_ms > rollout.started_ms && now_ms.saturating_sub(device.since_ms) < NEW_SITE_RESTART_TIME_MS
+            device.since_ms > rollout.started_ms
+                && now_ms.saturating_sub(device.since_ms) < NEW_SITE_RESTART_GRACE_PERIOD_MS
         });
         let is_relabeled_urgently = site.emergency_relabeling.is_some_and(|relabeling| relabeling.revision == revision);
         if !self.is_delivering {
@@ -79,8 +83,9 @@ impl RestartRules {
         }
     }
 
-    /// Whether a site waits for its window to restart: its applied revision has a release for it, has not reached all
-    /// nodes, and does not let all of them restart.
+    /// Whether a site is waiting for its maintenance window so that it can restart nodes. This requires three
+    /// conditions: the applied revision assigns a release to the site, the revision has not reached all nodes, and not
+    /// all nodes are permitted to restart.
     pub fn waits_to_restart(&self, name: &str, site: &Site, report: &Report, now_ms: UnixMs) -> bool {
         let applied = match report.applied {
             id if id == self.rollout.to => &self.releases.to,
@@ -92,7 +97,7 @@ impl RestartRules {
             && self.permission(name, site, report.applied, now_ms) != RestartPermission::All
     }
 
-    /// Whether an emergency has given a site a release that it has in `revision`.
+    /// Whether one of the site's releases in `revision` was introduced by an emergency rollout.
     fn has_urgent_release(&self, name: &str, site: &Site, revision: RevisionId) -> bool {
         let (rollout, history) = (&self.rollout, &*self.releases);
         let adds_release = |old: Option<&Revision>, new: Option<&Revision>| {
@@ -110,8 +115,10 @@ impl RestartRules {
 
 impl ReleaseHistory {
     fn load(state: &State, rollout: &Rollout) -> ReleaseHistory {
-        let load = |id: RevisionId| state.revision(id).map(only_releases);
-        // A revision's header names the revision that it replaced at first, but not one that it replaced on a return.
+        let load = |id: RevisionId| state.revision(id).map(retain_release_items);
+        // In a revision's header, `base` names the revision that was replaced when this revision was first rolled out.
+        // `base` is not updated if the fleet later returns to this revision. Use `base` only if such a return can be
+        // ruled out.
         let is_undone = |id: RevisionId| rollout.undone_revisions().any(|undone| undone == id);
         let is_base_known = rollout.from < rollout.to && (rollout.from + 1..rollout.to).all(is_undone);
         let emergency =
@@ -121,7 +128,7 @@ impl ReleaseHistory {
     }
 }
 
-fn only_releases(mut revision: Revision) -> Revision {
+fn retain_release_items(mut revision: Revision) -> Revision {
     revision.assignments.retain_mut(|assignment| {
         assignment.items.retain(|item| part_of_item(item.kind, &item.name).is_some());
         assignment.items.shrink_to_fit();
@@ -153,7 +160,7 @@ mod tests {
     #[derive(Default)]
     struct Hub {
         state: State,
-        /// The rules as a server has them that has seen every change.
+        /// The rules as a long-running server would have them. They are reloaded after every change.
         rules: RestartRules,
         newest: RevisionId,
     }
@@ -209,7 +216,8 @@ mod tests {
             self.commit(ops);
         }
 
-        /// The permissions of the shop and the depot, which a server that has just started must agree with.
+        /// Returns the permissions of the shop and the depot. Asserts that a newly started server computes the same
+        /// permissions.
         fn permissions(&self, revision: RevisionId) -> [RestartPermission; 2] {
             let decide = |rules: &RestartRules| {
                 ["shop", "depot"].map(|name| rules.permission(name, &Site::default(), revision, 0))
@@ -220,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn an_emergency_permits_restarts_only_at_the_sites_whose_release_it_changes() {
+    fn an_emergency_rollout_lets_a_site_restart_only_if_the_site_gets_a_new_release() {
         let mut hub = Hub::new();
         hub.apply("b", true);
         assert_eq!([hub.permissions(1), hub.permissions(2)], [[Nobody, Nobody], [All, Nobody]]);
@@ -237,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn an_urgent_release_stays_urgent_in_the_next_rollout_but_its_successor_is_not() {
+    fn an_urgent_release_stays_urgent_in_the_next_rollout_but_a_newer_release_is_not_urgent() {
         for (release, is_emergency, expected) in [("b", false, All), ("b", true, All), ("c", false, Nobody)] {
             let mut hub = Hub::new();
             hub.apply("b", true);
@@ -247,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn an_emergency_return_to_a_revision_does_not_make_its_release_urgent() {
+    fn an_emergency_rollback_does_not_make_an_unchanged_release_urgent() {
         let mut hub = Hub::new();
         hub.apply("b", false);
         hub.apply("b", false);
@@ -269,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn an_emergency_relabeling_permits_restarts_for_its_revision() {
+    fn an_emergency_label_change_permits_restarts_for_its_revision_but_not_for_a_later_revision() {
         let mut hub = Hub::new();
         let site = Site { emergency_relabeling: EmergencyRelabeling::new(&hub.state, "shop"), ..Site::default() };
         hub.apply("b", false);
@@ -277,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn a_site_waits_to_restart_only_for_a_release_that_is_not_urgent_and_has_not_reached_all_nodes() {
+    fn a_site_waits_to_restart_only_if_it_has_a_non_urgent_release_and_has_not_converged() {
         let mut hub = Hub::new();
         hub.apply("b", true);
         let waits = |name: &str, applied: RevisionId, converged: bool| {

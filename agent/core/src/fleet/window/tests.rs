@@ -14,7 +14,7 @@ use crate::fleet::rollout::{Counts, Phase, Rollout, Scope, SiteAmount, Stage};
 use crate::state::tables::{Collection, Document, DocumentOp, UnixMs};
 use crate::state::{Command, Proposal, Reply, State, apply};
 
-fn ms(time: &str) -> UnixMs {
+fn parse_unix_ms(time: &str) -> UnixMs {
     time.parse::<Timestamp>().unwrap().as_millisecond().try_into().unwrap()
 }
 
@@ -42,20 +42,20 @@ fn calendar(windows: &[Window]) -> Calendar {
     Calendar::load(&state)
 }
 
-fn state_in(calendar: &Calendar, zone: &str, now: &str) -> WindowState {
-    calendar.status("shop", &labels("tz", zone), ms(now)).unwrap().state
+fn window_state_in_zone(calendar: &Calendar, zone: &str, now: &str) -> WindowState {
+    calendar.status("shop", &labels("tz", zone), parse_unix_ms(now)).unwrap().state
 }
 
 fn closed_until(time: &str) -> WindowState {
-    WindowState::ClosedUntil(ms(time))
+    WindowState::ClosedUntil(parse_unix_ms(time))
 }
 
 #[test]
 fn a_window_opens_in_the_time_zone_of_each_site() {
     let (nightly, now) = (calendar(&[window("", "02:00", "04:00")]), "2026-01-05T01:00Z");
-    assert_eq!(state_in(&nightly, "Europe/Zurich", now), WindowState::Open);
-    assert_eq!(state_in(&nightly, "America/New_York", now), closed_until("2026-01-05T07:00Z"));
-    assert_eq!(state_in(&nightly, "asia/kathmandu", now), closed_until("2026-01-05T20:15Z"));
+    assert_eq!(window_state_in_zone(&nightly, "Europe/Zurich", now), WindowState::Open);
+    assert_eq!(window_state_in_zone(&nightly, "America/New_York", now), closed_until("2026-01-05T07:00Z"));
+    assert_eq!(window_state_in_zone(&nightly, "asia/kathmandu", now), closed_until("2026-01-05T20:15Z"));
 }
 
 #[test]
@@ -68,27 +68,28 @@ fn a_window_over_midnight_belongs_to_the_day_on_which_it_opens() {
         ("2026-01-10T03:00Z", closed_until("2026-01-16T22:00Z")),
         ("2026-01-10T23:00Z", closed_until("2026-01-16T22:00Z")),
     ] {
-        assert_eq!(state_in(&fridays, "UTC", now), expected, "{now}");
+        assert_eq!(window_state_in_zone(&fridays, "UTC", now), expected, "{now}");
     }
 }
 
 #[test]
 fn a_range_of_days_can_span_the_weekend() {
     let weekend = calendar(&[window("sat-mon", "00:00", "24:00")]);
-    let is_open = |day| state_in(&weekend, "UTC", &format!("2026-01-{day}T23:59Z")) == WindowState::Open;
+    let is_open = |day| window_state_in_zone(&weekend, "UTC", &format!("2026-01-{day}T23:59Z")) == WindowState::Open;
     assert_eq!(["09", "10", "11", "12", "13"].map(is_open), [false, true, true, true, false]);
 }
 
 #[test]
-fn the_hour_that_daylight_saving_time_skips_is_not_made_up_later() {
-    let state = |end| state_in(&calendar(&[window("sun", "02:30", end)]), "Europe/Zurich", "2026-03-28T12:00Z");
+fn a_window_is_shortened_or_skipped_when_the_clocks_go_forward() {
+    let state =
+        |end| window_state_in_zone(&calendar(&[window("sun", "02:30", end)]), "Europe/Zurich", "2026-03-28T12:00Z");
     assert_eq!(state("05:00"), closed_until("2026-03-29T03:00+02:00"));
     assert_eq!(state("03:00"), closed_until("2026-04-05T02:30+02:00"));
 }
 
 #[test]
 fn a_window_opens_twice_if_the_clocks_go_back_during_its_hour() {
-    let state = |now| state_in(&calendar(&[window("sun", "02:15", "02:45")]), "Europe/Zurich", now);
+    let state = |now| window_state_in_zone(&calendar(&[window("sun", "02:15", "02:45")]), "Europe/Zurich", now);
     assert_eq!(state("2026-10-25T02:00+02:00"), closed_until("2026-10-25T02:15+02:00"));
     assert_eq!(state("2026-10-25T02:50+02:00"), closed_until("2026-10-25T02:15+01:00"));
 }
@@ -107,18 +108,18 @@ fn a_window_stays_closed_for_a_site_with_a_missing_or_unknown_time_zone() {
 fn a_site_with_several_windows_uses_the_one_that_opens_first() {
     let others = Window { sites: labels("ring", "0"), ..window("", "00:00", "24:00") };
     let all = calendar(&[window("", "22:00", "23:00"), window("", "13:00", "14:00"), others]);
-    let status = all.status("shop", &labels("tz", "UTC"), ms("2026-01-05T12:00Z"));
+    let status = all.status("shop", &labels("tz", "UTC"), parse_unix_ms("2026-01-05T12:00Z"));
     assert_eq!(status, Some(WindowStatus { name: "w1".into(), state: closed_until("2026-01-05T13:00Z") }));
 }
 
 #[test]
-fn a_site_that_no_window_selects_is_not_restricted() {
+fn a_site_is_not_restricted_if_no_window_selects_it() {
     let others = calendar(&[Window { sites: labels("name", "depot-*"), ..window("", "02:00", "04:00") }]);
     assert_eq!(others.status("shop", &Labels::new(), 0), None);
 }
 
 #[test]
-fn maintenance_windows_that_cannot_be_parsed_are_treated_as_closed() {
+fn maintenance_windows_are_treated_as_closed_if_they_cannot_be_parsed() {
     let (mut state, text) = (State::default(), r#"{"Windows":{"w":{"Except":["2026-12-24"]}}}"#);
     let document = Box::new(Document::new(Collection::Site, "windows", text.into()));
     commit(&mut state, DocumentOp::Put { document, cas: None });
@@ -126,10 +127,10 @@ fn maintenance_windows_that_cannot_be_parsed_are_treated_as_closed() {
 }
 
 #[test]
-fn the_calendar_detects_that_a_window_of_a_site_has_opened_or_closed() {
+fn the_calendar_detects_when_a_maintenance_window_opens_or_closes() {
     let nightly = calendar(&[window("", "02:00", "04:00")]);
-    state_in(&nightly, "Asia/Tokyo", "2026-01-05T00:00+09:00");
-    let at = |time| ms(&format!("2026-01-05T{time}+09:00"));
+    window_state_in_zone(&nightly, "Asia/Tokyo", "2026-01-05T00:00+09:00");
+    let at = |time| parse_unix_ms(&format!("2026-01-05T{time}+09:00"));
     let periods = [("01:58", "01:59"), ("01:59", "02:00"), ("02:00", "03:59"), ("03:59", "04:00"), ("02:00", "01:00")];
     assert_eq!(
         periods.map(|(one, other)| nightly.differs_between(at(one), at(other))),
@@ -160,7 +161,7 @@ fn an_invalid_window_is_rejected() {
 /// The rollout of revision `to` after `previous`.
 fn rollout_after(previous: &Rollout, to: RevisionId, is_emergency: bool, phase: Phase) -> Rollout {
     let from = if previous.phase == Phase::Undone { previous.from } else { previous.to };
-    Rollout { from, to, phase, exemptions: previous.exemptions_of_next(to, is_emergency), ..Rollout::default() }
+    Rollout { from, to, phase, exemptions: previous.next_rollout_exemptions(to, is_emergency), ..Rollout::default() }
 }
 
 fn first_rollout() -> Rollout {
@@ -172,14 +173,14 @@ fn is_exempt(rollout: &Rollout, running: RevisionId, next: RevisionId) -> bool {
 }
 
 #[test]
-fn a_site_that_runs_an_undone_revision_is_updated_without_waiting_for_its_window() {
+fn a_site_is_updated_outside_its_maintenance_window_if_its_revision_was_undone() {
     let undone = rollout_after(&first_rollout(), 2, false, Phase::Undone);
     let later = rollout_after(&undone, 3, false, Phase::Complete);
     assert_eq!([is_exempt(&undone, 2, 1), is_exempt(&later, 2, 3), is_exempt(&later, 1, 3)], [true, true, false]);
 }
 
 #[test]
-fn a_new_rollout_of_an_undone_revision_clears_its_undone_mark() {
+fn a_revision_stops_counting_as_undone_when_it_is_rolled_out_again() {
     let undone = rollout_after(&first_rollout(), 2, false, Phase::Undone);
     let again = rollout_after(&undone, 2, false, Phase::Complete);
     assert!(!is_exempt(&rollout_after(&again, 3, false, Phase::Complete), 2, 3));
@@ -203,7 +204,7 @@ fn an_emergency_relabeling_is_exempt_from_maintenance_windows_but_later_rollouts
 }
 
 #[test]
-fn a_site_without_a_revision_is_exempt_from_windows_except_in_the_first_rollout() {
+fn a_site_gets_its_first_revision_outside_its_window_except_during_the_first_rollout() {
     let second = rollout_after(&first_rollout(), 2, false, Phase::Complete);
     assert_eq!([is_exempt(&first_rollout(), 0, 1), is_exempt(&second, 0, 2)], [false, true]);
 }
@@ -230,7 +231,7 @@ fn the_prefetched_blobs_are_limited_in_number_and_size() {
 }
 
 #[test]
-fn an_untested_revision_is_prefetched_only_by_sites_that_a_stage_selects_by_label() {
+fn a_site_prefetches_an_untested_revision_only_if_a_stage_selects_the_site_by_label() {
     let stage = |scope, healthy| Stage { scope, expected: 1, counts: Counts { healthy, ..Counts::default() } };
     let prefetching_rings = |position, healthy| {
         let stages =

@@ -1,7 +1,7 @@
 //! The server health report for `/v1/operator/autopilot/health`.
 //!
 //! A cluster is healthy if every server is healthy. The report combines the leader's current view with the health that
-//! it recorded earlier. A server without recorded health counts as stable since the time of the report.
+//! the leader recorded earlier. For a server without recorded health, `since` is the time of the report.
 
 use std::collections::BTreeMap;
 

@@ -50,7 +50,7 @@ fn a_new_server_is_added_as_a_non_voter_and_promoted_once_stable() {
 }
 
 #[test]
-fn lag_or_lost_contact_restarts_the_stabilization_period() {
+fn the_stabilization_period_restarts_when_a_server_lags_or_loses_contact() {
     let mut autopilot = Autopilot::default();
     let pool = [gossip_server(1, Presence::Alive), gossip_server(2, Presence::Alive)];
     evaluate_as_leader(&mut autopilot, instant_at(0), &pool, &[peer(1, true), peer(2, false)]);
@@ -135,12 +135,12 @@ fn a_server_is_removed_after_two_minutes_without_gossip_or_raft_contact() {
         evaluate_as_leader(&mut autopilot, instant_at(120), &pool, &silent),
         Some(MembershipChange::Remove(server_id(4)))
     );
-    // The server is reachable over Raft, and only its gossip is cut off.
+    // In this case, only gossip has lost the server. Raft can still reach the server, so it is not removed.
     assert_eq!(evaluate_as_leader(&mut autopilot, instant_at(120), &pool, &peers), None);
 }
 
 #[test]
-fn a_server_that_left_is_removed_but_a_server_unknown_to_gossip_is_kept() {
+fn a_server_is_removed_if_it_has_left_but_kept_if_it_is_unknown_to_gossip() {
     let pool = [gossip_server(1, Presence::Alive), gossip_server(2, Presence::Gone)];
     let peers = [peer(1, true), peer(2, true), peer(3, true)];
     assert_eq!(
@@ -154,7 +154,7 @@ fn a_server_that_left_is_removed_but_a_server_unknown_to_gossip_is_kept() {
 fn dead_voters_are_removed_only_if_a_majority_remains() {
     use Presence::{Alive, Failed};
     let cases = [
-        // voters, dead voters, whether a dead voter is removed
+        // Columns: the number of voters, the number of dead voters, and whether a dead voter is removed.
         (3, 1, false),
         (4, 1, true),
         (4, 2, false),
@@ -209,21 +209,21 @@ fn candidate(number: u8, expect: usize) -> Candidate {
 #[test]
 fn a_cluster_is_bootstrapped_once_the_expected_servers_are_alive() {
     let three = [candidate(1, 3), candidate(2, 3), candidate(3, 3)];
-    assert_eq!(bootstrap_servers(3, &three[..2]), Ok(None));
+    assert_eq!(select_bootstrap_servers(3, &three[..2]), Ok(None));
     let names = |founders: Vec<GossipServer>| founders.into_iter().map(|known| known.name).collect::<Vec<_>>();
     assert_eq!(
-        bootstrap_servers(3, &three).map(|found| found.map(names)),
+        select_bootstrap_servers(3, &three).map(|found| found.map(names)),
         Ok(Some(vec!["s1".into(), "s2".into(), "s3".into()]))
     );
     let dead = Candidate { server: gossip_server(3, Presence::Failed), ..candidate(3, 3) };
-    assert_eq!(bootstrap_servers(3, &[candidate(1, 3), candidate(2, 3), dead]), Ok(None));
+    assert_eq!(select_bootstrap_servers(3, &[candidate(1, 3), candidate(2, 3), dead]), Ok(None));
 }
 
 #[test]
 fn no_cluster_is_bootstrapped_if_one_already_exists() {
     let member = Candidate { cluster: Some(7), ..candidate(4, 3) };
     let candidates = [candidate(1, 3), candidate(2, 3), candidate(3, 3), member];
-    assert_eq!(bootstrap_servers(3, &candidates), Ok(None));
+    assert_eq!(select_bootstrap_servers(3, &candidates), Ok(None));
 }
 
 #[test]
@@ -240,13 +240,18 @@ fn a_leader_ignores_servers_of_another_cluster() {
 #[test]
 fn conflicting_bootstrap_settings_are_an_error() {
     assert!(
-        bootstrap_servers(3, &[candidate(1, 3), candidate(2, 5)])
+        select_bootstrap_servers(3, &[candidate(1, 3), candidate(2, 5)])
             .unwrap_err()
             .to_string()
             .contains("s2 has a conflicting expect")
     );
     let alone = Candidate { bootstrap: true, ..candidate(2, 0) };
-    assert!(bootstrap_servers(3, &[candidate(1, 3), alone]).unwrap_err().to_string().contains("s2 has bootstrap mode"));
+    assert!(
+        select_bootstrap_servers(3, &[candidate(1, 3), alone])
+            .unwrap_err()
+            .to_string()
+            .contains("s2 has bootstrap mode")
+    );
 }
 
 #[test]
@@ -276,7 +281,7 @@ fn leader_report(now: Instant, known: &[GossipServer], peers: &[Peer]) -> Report
 }
 
 #[test]
-fn a_report_lists_server_health_and_when_it_last_changed() {
+fn the_health_report_shows_whether_each_server_is_healthy_and_since_when() {
     let pool =
         [gossip_server(1, Presence::Alive), gossip_server(2, Presence::Alive), gossip_server(3, Presence::Alive)];
     let well = [peer(1, true), peer(2, true), peer(3, true)];

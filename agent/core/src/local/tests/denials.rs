@@ -9,7 +9,7 @@ fn register(world: &mut World, id: &str, token: &str, checks: Vec<CheckSpec>) {
     world.step(Input::AddService { spec, source: Source::Api, replace_existing_checks: false });
 }
 
-/// Returns an agent with the service `web`, whose token stopped working while its check `beat` had this status.
+/// Returns an agent with the service `web`. The service's token stopped working while its check `beat` had `status`.
 fn world_with_deleted_token(status: Status) -> World {
     let mut world = World::new();
     register(&mut world, "web", "old", vec![ttl_check_spec("beat", 100_000)]);
@@ -21,7 +21,7 @@ fn world_with_deleted_token(status: Status) -> World {
 }
 
 #[test]
-fn a_failed_service_is_withdrawn_once_and_returns_when_its_token_works() {
+fn a_failed_service_is_withdrawn_once_and_is_restored_when_its_token_works_again() {
     let mut world = world_with_deleted_token(Passing);
     world.update_ttl_check("beat", Warning, "");
     assert_eq!(world.catalog_services(), ["web"]);
@@ -39,7 +39,7 @@ fn a_failed_service_is_withdrawn_once_and_returns_when_its_token_works() {
 }
 
 #[test]
-fn a_withdrawn_service_returns_together_with_its_checks() {
+fn a_withdrawn_service_is_restored_together_with_its_checks() {
     let mut world = world_with_deleted_token(Passing);
     world.step(Input::ServiceMaintenance { id: "web".into(), enable: true, reason: String::new() });
     assert_eq!(world.catalog_services(), [""; 0]);
@@ -49,7 +49,7 @@ fn a_withdrawn_service_returns_together_with_its_checks() {
 }
 
 #[test]
-fn a_service_that_is_already_critical_in_the_catalog_stays_there() {
+fn a_service_is_not_withdrawn_if_it_is_already_critical_in_the_catalog() {
     let mut world = world_with_deleted_token(Critical);
     world.update_ttl_check("beat", Critical, "another cause");
     world.advance_time(HOUR);
@@ -57,7 +57,7 @@ fn a_service_that_is_already_critical_in_the_catalog_stays_there() {
 }
 
 #[test]
-fn a_check_without_a_result_withdraws_neither_its_service_nor_an_alias() {
+fn a_service_and_its_alias_are_not_withdrawn_before_the_first_check_result() {
     let mut world = world_with_deleted_token(Passing);
     world.denied_tokens.clear();
     register(&mut world, "proxy", "old", vec![alias_check_spec("alias", "", "web")]);
@@ -71,7 +71,7 @@ fn a_check_without_a_result_withdraws_neither_its_service_nor_an_alias() {
 }
 
 #[test]
-fn a_denied_withdrawal_is_repeated_at_the_next_full_sync() {
+fn a_denied_withdrawal_is_retried_at_the_next_full_sync() {
     let mut world = world_with_deleted_token(Passing);
     world.denied_tokens.push("");
     world.update_ttl_check("beat", Critical, "");
@@ -82,7 +82,7 @@ fn a_denied_withdrawal_is_repeated_at_the_next_full_sync() {
 }
 
 #[test]
-fn the_agent_token_updates_a_node_check_but_does_not_create_one() {
+fn the_agent_token_can_update_a_node_check_but_is_not_used_to_create_it() {
     let mut world = World::new();
     let with_token = |id| CheckSpec { token: "old".into(), ..ttl_check_spec(id, 100_000) };
     world.add_check(with_token("disk"));

@@ -94,7 +94,7 @@ fn a_missing_device_stays_registered_for_the_grace_period() {
     lan.run(&mut world, &[]);
     world.advance_time(59 * SECOND);
     lan.run(&mut world, &[discovered_printer("b")]);
-    assert_eq!((service_ids(&world).len(), lan.reconciler.missing_count()), (2, 1));
+    assert_eq!((service_ids(&world).len(), lan.reconciler.missing_service_count()), (2, 1));
     world.advance_time(SECOND);
     lan.run(&mut world, &[]);
     assert_eq!(service_ids(&world), ["discover:lan:b"]);
@@ -116,7 +116,7 @@ fn new_devices_do_not_displace_registered_services_at_the_service_limit() {
 }
 
 #[test]
-fn a_discoverer_cannot_change_records_of_the_operator_or_of_other_discoverers() {
+fn a_discoverer_cannot_modify_services_or_checks_that_it_does_not_own() {
     let (mut world, mut lan, mut lab) = (started_world(), Discoverer::new("lan"), Discoverer::new("lab"));
     lab.run(&mut world, &[discovered_printer("a")]);
     world.add_service("discover:lan:A", Vec::new());
@@ -128,8 +128,9 @@ fn a_discoverer_cannot_change_records_of_the_operator_or_of_other_discoverers() 
 
     lan.policy.services = Some(vec!["web".into()]);
     assert_eq!(lan.run(&mut world, &[web]), [""; 0]);
-    // The operator registers the same ID after the removal was planned.
-    let removals = discovery::remove_undeclared(world.local.view(), |name| name == "lab");
+    // Plan the removal of a discovered service. Before the removal is applied, the operator registers a service with
+    // the same ID.
+    let removals = discovery::undeclared_discoverer_removals(world.local.view(), |name| name == "lab");
     world.add_service("discover:lan:c", Vec::new());
     let replies: Vec<_> = removals.into_iter().map(|input| world.step(input)).collect();
     assert_eq!(replies, [Some(Err(Refusal::NotOwned("discover:lan:c".into())))]);
@@ -137,7 +138,7 @@ fn a_discoverer_cannot_change_records_of_the_operator_or_of_other_discoverers() 
 }
 
 #[test]
-fn a_new_discovery_policy_applies_at_once_and_keeps_the_operators_checks() {
+fn a_new_discovery_policy_applies_immediately_and_keeps_manually_added_checks() {
     let (mut world, mut lan) = (started_world(), Discoverer::new("lan"));
     lan.run(
         &mut world,
@@ -214,7 +215,7 @@ fn invalid_or_forged_tags_and_metadata_are_dropped() {
 
 proptest! {
     #[test]
-    fn arbitrary_discovery_results_respect_the_service_limit_and_converge(
+    fn the_reconciler_converges_within_the_service_limit_for_any_discovery_results(
         runs in prop::collection::vec(
             (prop::collection::vec(("[aAb: ]{0,2}", "web|cam|consul|\\PC{0,2}", "10\\.0\\.0\\.[12]|\\PC{0,3}"), 0..6), 0..50_u32),
             1..6,

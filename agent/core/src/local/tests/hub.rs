@@ -10,7 +10,7 @@ fn hub_definitions(checks: Vec<CheckSpec>) -> Arc<Definitions> {
     Arc::new(Definitions { services: vec![till], checks: Vec::new() })
 }
 
-fn recheck(world: &mut World) {
+fn rerun_checks(world: &mut World) {
     world.step(Input::Recheck(BTreeSet::new()));
     world.advance_time(Duration::from_secs(1));
 }
@@ -20,20 +20,21 @@ fn is_settled(world: &World) -> bool {
 }
 
 #[test]
-fn a_hub_revision_is_settled_only_when_the_catalog_has_a_new_check_result() {
+fn a_hub_revision_is_fully_applied_only_after_the_catalog_has_a_new_check_result() {
     let mut world = World::new();
     let check = CheckSpec { failures_before_warning: 1, failures_before_critical: 2, ..tcp_check_spec("port") };
     world.step(Input::Hub(hub_definitions(vec![check.clone()])));
-    recheck(&mut world);
+    rerun_checks(&mut world);
     assert!(!is_settled(&world));
     world.finish_run(Status::Passing, "open");
     assert!(is_settled(&world));
 
-    // A check run that is already in flight used the previous plugin or files, so its result does not count.
+    // The agent ignores the result of a check run that was already in flight when the hub sent a new revision, because
+    // that run used the previous plugin or files.
     world.advance_time(Duration::from_secs(11));
     let (id, run) = world.runs.pop().unwrap();
     world.step(Input::Hub(hub_definitions(vec![check])));
-    recheck(&mut world);
+    rerun_checks(&mut world);
     world.step(Input::ProbeDone { id, run, outcome: Outcome { status: Status::Passing, output: "old".into() } });
     assert_eq!((world.check_status_and_output("port"), is_settled(&world)), ((Status::Passing, "open".into()), false));
     world.finish_run(Status::Critical, "closed");
@@ -48,17 +49,17 @@ fn a_hub_revision_is_settled_only_when_the_catalog_has_a_new_check_result() {
 }
 
 #[test]
-fn a_hub_revision_with_a_changed_ttl_check_waits_for_the_next_ttl_update() {
+fn a_hub_revision_is_fully_applied_only_after_its_changed_ttl_check_is_updated() {
     let mut world = World::new();
     for seconds in [100, 200] {
         world.step(Input::Hub(hub_definitions(vec![ttl_check_spec("beat", seconds)])));
-        recheck(&mut world);
+        rerun_checks(&mut world);
         assert!(!is_settled(&world));
         world.update_ttl_check("beat", Status::Passing, "");
         assert!(is_settled(&world));
     }
     world.step(Input::Hub(hub_definitions(vec![ttl_check_spec("beat", 200)])));
-    recheck(&mut world);
+    rerun_checks(&mut world);
     assert!(is_settled(&world));
 }
 

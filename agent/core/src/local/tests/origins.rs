@@ -41,7 +41,7 @@ fn a_check_stops_running_when_its_permission_is_withdrawn() {
 }
 
 #[test]
-fn a_stored_check_that_is_no_longer_permitted_stays_registered_and_fails() {
+fn a_persisted_check_stays_registered_but_fails_if_the_policy_forbids_it() {
     let mut world = world_with_db_plugin(false);
     assert!(matches!(world.add_check(plugin_check()), Some(Err(Refusal::NotPermitted(_)))));
     let persisted = PersistedState { checks: vec![plugin_check()], ..PersistedState::default() };

@@ -70,7 +70,7 @@ fn enable_local_script_checks_allows_scripts_only_from_config_files() {
 }
 
 #[test]
-fn a_check_that_is_registered_again_keeps_its_status() {
+fn reregistering_a_check_keeps_its_status() {
     let mut world = World::new();
     world.add_service("web", vec![ttl_check_spec("service:web", 10)]);
     world.update_ttl_check("service:web", Passing, "abc");
@@ -82,7 +82,7 @@ fn a_check_that_is_registered_again_keeps_its_status() {
 }
 
 #[test]
-fn omitted_checks_are_removed_only_with_replace_existing_checks() {
+fn reregistering_a_service_removes_omitted_checks_only_if_replace_existing_checks_is_set() {
     let mut world = World::new();
     world.add_service("web", vec![ttl_check_spec("a", 10), ttl_check_spec("b", 10)]);
     world.step(Input::ServiceMaintenance { id: "web".into(), enable: true, reason: String::new() });
@@ -96,7 +96,7 @@ fn omitted_checks_are_removed_only_with_replace_existing_checks() {
 }
 
 #[test]
-fn startup_merges_config_files_over_the_persisted_state() {
+fn config_files_override_the_persisted_state_at_startup() {
     let mut world = World::new();
     let spec = |id: &str, tag: &str| ServiceSpec::new(service(id, &[tag]), vec![]);
     let of = |service_id: &str, check: CheckSpec| CheckSpec { service_id: service_id.into(), ..check };

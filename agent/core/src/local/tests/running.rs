@@ -18,7 +18,7 @@ fn a_ttl_check_keeps_its_status_until_the_ttl_expires() {
 }
 
 #[test]
-fn a_ttl_check_that_was_never_updated_expires_without_a_note() {
+fn an_expired_ttl_check_reports_no_last_output_if_it_was_never_updated() {
     let mut world = World::new();
     world.add_check(CheckSpec { initial_status: Some(Passing), ..ttl_check_spec("c", 2) });
     world.advance_time(2 * SECOND);
@@ -36,7 +36,7 @@ fn a_long_note_in_a_ttl_update_is_truncated() {
 }
 
 #[test]
-fn a_check_first_runs_at_a_random_time_and_then_one_interval_after_each_run() {
+fn a_check_is_first_run_within_one_interval_and_is_rerun_one_interval_after_each_result() {
     let mut world = World::new();
     world.add_check(tcp_check_spec("c"));
     world.advance_time(10 * SECOND);
@@ -86,7 +86,7 @@ fn reregistering_an_unchanged_check_keeps_its_schedule() {
 }
 
 #[test]
-fn output_only_changes_are_deferred_but_status_changes_are_not() {
+fn a_new_check_output_is_synced_after_a_delay_but_a_new_status_is_synced_immediately() {
     let mut world = World::new();
     world.add_check(ttl_check_spec("c", 10_000));
     world.update_ttl_check("c", Passing, "one");
@@ -104,7 +104,7 @@ fn output_only_changes_are_deferred_but_status_changes_are_not() {
 }
 
 #[test]
-fn discard_check_output_discards_the_output_of_checks() {
+fn check_output_is_dropped_when_discard_check_output_is_set() {
     let mut world = World::with_settings(|s| s.discard_check_output = true);
     world.add_check(ttl_check_spec("c", 10));
     world.update_ttl_check("c", Passing, "secret");
@@ -123,7 +123,7 @@ fn discard_check_output_can_be_enabled_at_runtime() {
 }
 
 #[test]
-fn a_service_that_is_critical_for_too_long_is_removed() {
+fn a_service_is_deregistered_when_it_stays_critical_for_too_long() {
     let mut world = World::new();
     let check = CheckSpec { deregister_critical_service_after_ms: 90_000, ..ttl_check_spec("c", 10_000) };
     world.add_service("web", vec![check]);
@@ -192,7 +192,7 @@ fn an_alias_cycle_terminates_with_bounded_output() {
 }
 
 #[test]
-fn an_alias_of_another_node_is_evaluated_once_its_catalog_records_arrive() {
+fn an_alias_check_for_a_remote_service_is_evaluated_when_catalog_data_is_received() {
     let mut world = world_without_acls();
     world.add_check(alias_check_spec("a", "n2", "db"));
     assert_eq!(world.watched, ["n2"]);

@@ -86,7 +86,7 @@ fn new_node_metadata_is_synced_immediately() {
 }
 
 #[test]
-fn node_metadata_changed_during_a_write_is_written_again() {
+fn node_metadata_is_written_again_if_it_changes_during_a_write() {
     let mut world = World::new();
     world.add_service("web", vec![]);
     let adjust = |rack: &str| Input::Adjust {
@@ -159,7 +159,7 @@ fn a_failed_read_is_retried_immediately_if_a_leader_appeared_meanwhile() {
 }
 
 #[test]
-fn a_local_change_during_a_catalog_write_is_synced_afterward() {
+fn a_local_change_during_a_catalog_write_is_synced_after_the_write() {
     let mut world = World::new();
     world.add_service("web", vec![ttl_check_spec("w", 1000)]);
     let now = world.now;
@@ -210,7 +210,7 @@ fn sync_is_retried_quickly_while_new_servers_have_no_leader() {
 }
 
 #[test]
-fn a_catalog_update_that_matches_the_local_state_triggers_no_full_sync() {
+fn a_catalog_update_does_not_trigger_a_full_sync_if_it_matches_the_local_state() {
     let mut world = World::new();
     world.add_service("web", vec![ttl_check_spec("w", 10_000)]);
     let before = world.local.deadline();
@@ -220,7 +220,7 @@ fn a_catalog_update_that_matches_the_local_state_triggers_no_full_sync() {
 }
 
 #[test]
-fn a_catalog_change_during_a_read_triggers_another_sync() {
+fn another_sync_is_started_if_the_catalog_changes_during_a_read() {
     let mut world = World::new();
     world.add_service("web", vec![]);
     world.advance_time(120 * SECOND);
@@ -235,7 +235,7 @@ fn a_catalog_change_during_a_read_triggers_another_sync() {
 }
 
 #[test]
-fn a_difference_that_is_reported_during_a_write_is_repaired() {
+fn an_external_catalog_change_is_reverted_if_it_happens_during_a_write() {
     let mut world = World::new();
     world.add_service("web", vec![]);
     let outputs = world.local.step(world.now, add_service_input("db", &[], vec![]));
@@ -248,7 +248,7 @@ fn a_difference_that_is_reported_during_a_write_is_repaired() {
 }
 
 #[test]
-fn a_comparison_is_repeated_if_the_servers_or_the_token_changed_during_its_read() {
+fn the_catalog_is_read_again_if_the_servers_change_during_a_read() {
     let mut before_restart = World::new();
     before_restart.add_service("web", vec![]);
     let mut world = World { catalog: before_restart.catalog, ..World::new() };
@@ -275,7 +275,7 @@ fn a_rejected_write_is_retried_if_the_catalog_changed_meanwhile() {
 }
 
 #[test]
-fn syncs_back_off_when_the_catalog_records_keep_being_changed_externally() {
+fn the_sync_delay_grows_when_the_catalog_is_repeatedly_changed_externally() {
     let mut world = World::new();
     world.add_service("web", vec![]);
     let before = world.writes.len();
@@ -285,13 +285,14 @@ fn syncs_back_off_when_the_catalog_records_keep_being_changed_externally() {
         }
         world.advance_time(SECOND);
     }
-    // Each repair writes a node and a service. A full sync runs every 1 to 2 minutes regardless.
+    // Divide by 2, because each repair writes a node and a service. Regardless of the backoff, a full sync runs every 1
+    // to 2 minutes.
     let times = (world.writes.len() - before) / 2;
     assert!((8..=18).contains(&times), "{times} times in ten minutes");
 }
 
 #[test]
-fn a_passing_check_stays_passing_between_a_restart_and_its_first_probe() {
+fn a_check_keeps_its_passing_status_after_a_restart_until_the_first_probe_finishes() {
     let start = |catalog: State| {
         let mut world = World { catalog, ..World::new() };
         let check = CheckSpec {

@@ -1,7 +1,8 @@
-//! The intentions of one destination, compiled so that its proxy authorizes connections and requests without a server.
+//! The intentions of one destination service, compiled so that the service's proxy can authorize connections and
+//! requests without contacting a server.
 //!
-//! [`ServiceIntentions::authorize_connection`] authorizes a connection. If the decision depends on the request, the proxy calls
-//! [`RequestRules::authorize`] for every request. A rule that cannot be parsed denies access.
+//! [`ServiceIntentions::authorize_connection`] authorizes a connection. If the decision depends on the request, the
+//! proxy calls [`RequestRules::authorize`] for every request. A rule that cannot be parsed denies access.
 
 mod request;
 #[cfg(test)]
@@ -33,7 +34,7 @@ pub enum Access {
     PerRequest(Arc<RequestRules>),
 }
 
-/// The existing JWT providers that the intentions refer to, by lowercase name.
+/// The JWT providers that the intentions refer to, by lowercase name. Providers that do not exist are omitted.
 type Providers = BTreeMap<String, Provider>;
 
 /// All intentions that apply to one destination service.
@@ -116,7 +117,7 @@ impl ServiceIntentions {
             Some(Rule::Allow) | None => None,
         };
         // The service trusts the header in which the proxy forwards the JWT payload. A caller could forge that header,
-        // so the proxy must process every request to remove it, even if no JWT is required.
+        // so the proxy must remove the caller's copy from every request, even if no JWT is required.
         let forwards_payload = self.providers.values().any(|provider| provider.payload_header.is_some());
         if permissions.is_none() && required.is_empty() && !forwards_payload {
             return Access::Allow;

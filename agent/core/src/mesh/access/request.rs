@@ -72,7 +72,7 @@ pub struct RequestRules {
 pub(in crate::mesh) struct Permission {
     allows: bool,
     http: RequestMatch,
-    /// The conditions of `http` with the escapes in the path decoded; `None` if the path has no escapes.
+    /// A copy of `http` in which the path's escape sequences are decoded; `None` if the path has no escape sequences.
     decoded: Option<RequestMatch>,
     pub jwt: Option<JwtRequirement>,
 }
@@ -116,7 +116,7 @@ impl Permission {
             "deny" => false,
             _ => return Err(invalid!("Action must be allow or deny")),
         };
-        // Reject a path that no request can match, because a deny with that path would have no effect.
+        // Reject a path that no request can match, because a `deny` permission with that path would have no effect.
         let paths = [("PathExact", fields.http.path_exact), ("PathPrefix", fields.http.path_prefix)];
         for (field, path) in paths.into_iter().filter(|(_, path)| !path.is_empty()) {
             if !path.starts_with('/') {
@@ -186,8 +186,8 @@ impl RequestRules {
             tokens.check_jwt_requirement(requirement)?;
         }
         self.check_permissions(&|one| one.http.matches(request), &mut tokens)?;
-        // Many servers interpret `//admin` and `/public/..%2Fadmin` as `/admin`, and `/%40me` as `/@me`, so the
-        // permissions must also allow the path in that interpretation.
+        // Many servers interpret `//admin` and `/public/..%2Fadmin` as `/admin`, and `/%40me` as `/@me`. The
+        // permissions must therefore also allow the path as such a server would interpret it.
         let lenient = leniently_decoded_path(request.path());
         if lenient.is_some() || request.path().contains('%') || self.permissions.iter().any(|one| one.decoded.is_some())
         {
@@ -216,8 +216,8 @@ impl RequestRules {
                 (Err(_), false) => {}
             }
         }
-        // If a permission allows the request only with a JWT, the default policy must not allow the request without
-        // one.
+        // If a matching permission would allow the request but requires a JWT that the request lacks, deny the request
+        // instead of applying the default policy.
         match unsatisfied {
             Some(denial) => Err(denial),
             None if self.allows_unmatched => Ok(()),
@@ -269,8 +269,8 @@ impl RequestTokens<'_> {
             changes.remove.extend(provider.payload_header.clone());
             changes.set.extend(provider.payload_header.clone().zip(token.map(|token| token.payload.clone())));
         }
-        // Do not remove a header that is also set, because setting a header replaces it. The changes can then be
-        // applied in any order.
+        // Drop a header from `remove` if it is also in `set`, because setting a header replaces its old value anyway.
+        // The removals and the `set` changes can then be applied in any order.
         changes.remove.retain(|name| changes.set.iter().all(|(set, _)| set != name));
         changes
     }

@@ -35,7 +35,8 @@ impl RequestHead for Request<'_> {
     }
 }
 
-/// Returns a state whose entries were stored without validation, as by an earlier version.
+/// Returns a state with these entries. They are stored without validation, as an earlier version could have stored
+/// them.
 fn state_with_entries(entries: &[Value]) -> State {
     let mut trial = StateHarness::new();
     let put = |entry| Entry::read(entry).expect("a well-formed entry").put(None);
@@ -89,7 +90,7 @@ fn intentions_requiring_jwt(claims: Value) -> Value {
 }
 
 #[test]
-fn the_first_matching_permission_overrides_the_default_policy() {
+fn the_first_matching_permission_decides_regardless_of_the_default_policy() {
     let permissions = json!([
         {"action": "deny", "http": [{"path_prefix": "/admin"}]},
         {"Action": "allow", "HTTP": {"PathRegex": "/items/[0-9]+", "Methods": ["GET"]}},
@@ -144,7 +145,7 @@ fn a_deny_permission_matches_every_encoding_of_its_path() {
 }
 
 #[test]
-fn a_connection_is_denied_if_the_path_of_a_deny_permission_has_a_query_string() {
+fn a_connection_is_denied_if_a_deny_permission_has_a_query_string_in_its_path() {
     let permission = json!({"Action": "deny", "HTTP": {"PathExact": "/admin?x=1"}});
     let state = state_with_entries(&[intentions_entry("db", json!({"Name": "web", "Permissions": permission}))]);
     assert_eq!(request_status(&state, true, &Request("GET /admin?x=1", &[])), 0);
@@ -207,7 +208,7 @@ fn a_connection_is_allowed_only_if_the_authorize_endpoint_would_allow_it() {
 }
 
 #[test]
-fn a_jwt_must_be_signed_unexpired_and_have_the_required_claims() {
+fn a_jwt_is_accepted_only_if_it_is_signed_and_unexpired_and_has_the_required_claims() {
     let entries = [
         jwt_provider_entry(json!({"Issuer": "us", "Audiences": ["db"]})),
         intentions_requiring_jwt(json!([{"Path": ["perms", "roles"], "Value": "admin"}])),
@@ -272,7 +273,7 @@ fn only_a_verified_jwt_payload_is_forwarded_to_the_service() {
 }
 
 #[test]
-fn a_remote_key_set_is_not_fetched_if_its_ca_is_invalid_or_given_as_a_file_name() {
+fn a_remote_jwks_is_not_fetched_if_the_trusted_ca_is_invalid_or_is_a_file_name() {
     let fetched = |trusted: Value| {
         let remote =
             json!({"URI": "https://idp.test/keys", "JWKSCluster": {"TLSCertificates": {"TrustedCA": trusted}}});

@@ -25,7 +25,7 @@ pub struct Chain {
     pub nodes: BTreeMap<String, Node>,
     /// The targets, by ID.
     pub targets: BTreeMap<String, Target>,
-    /// A hash that identifies the overrides that affected the chain; `None` if no override did.
+    /// A hash of the overrides that changed the chain; `None` if no override changed it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub customization_hash: Option<String>,
 }
@@ -34,7 +34,7 @@ pub struct Chain {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "Type", rename_all = "lowercase", rename_all_fields = "PascalCase")]
 pub enum Node {
-    /// Selects the next node by the HTTP request.
+    /// Selects the next node based on the HTTP request.
     Router {
         /// The service and namespace.
         name: String,

@@ -2,7 +2,7 @@
 
 use super::*;
 
-const DOMAIN: &str = "11111111-2222-3333-4444-555555555555.consul";
+const TRUST_DOMAIN: &str = "11111111-2222-3333-4444-555555555555.consul";
 
 fn validated_entries(written: &[Value]) -> Vec<Entry> {
     let entry = |written| {
@@ -17,7 +17,13 @@ fn compile_chain_in_dc1(entries: &[Entry], service: &str) -> Result<Chain, Strin
     let find = |kind: Kind, name: &str| entries.iter().find(|one| one.kind == kind && one.name == name).cloned();
     compile(
         &find,
-        &ChainRequest { service, datacenter: "dc1", here: "dc1", trust_domain: DOMAIN, ..ChainRequest::default() },
+        &ChainRequest {
+            service,
+            datacenter: "dc1",
+            here: "dc1",
+            trust_domain: TRUST_DOMAIN,
+            ..ChainRequest::default()
+        },
     )
     .map_err(|error| error.to_string())
 }
@@ -35,7 +41,7 @@ fn a_service_without_entries_resolves_to_itself() {
         json!(found.nodes[&found.start_node]),
         json!({"Type": "resolver", "Name": "web.default.dc1", "Resolver": resolver})
     );
-    let name = format!("web.default.dc1.internal.{DOMAIN}");
+    let name = format!("web.default.dc1.internal.{TRUST_DOMAIN}");
     let target = json!({
         "ID": "web.default.dc1", "Service": "web", "Namespace": "default", "Datacenter": "dc1", "MeshGateway": {},
         "Subset": {}, "SNI": name, "Name": name,
@@ -98,7 +104,7 @@ fn resolvers_support_subsets_redirects_and_failover() {
 }
 
 #[test]
-fn a_change_must_not_break_a_valid_chain() {
+fn a_change_is_rejected_if_it_breaks_a_valid_chain() {
     let splitter = json!({"Kind": "service-splitter", "Name": "db", "Splits": [{"Weight": 100}]});
     let (tcp, http) = (
         validated_entries(&[service_defaults_entry("db", "tcp"), splitter.clone()]),
@@ -106,10 +112,13 @@ fn a_change_must_not_break_a_valid_chain() {
     );
     let why =
         "discovery chain \"db\" uses a protocol \"tcp\" that does not permit advanced routing or splitting behavior";
-    assert_eq!(check_change(&http, &tcp, "db", "dc1").map_err(|error| error.to_string()), Err(why.to_owned()));
-    assert_eq!(check_change(&http[..1], &http, "db", "dc1"), Ok(()));
+    assert_eq!(
+        check_chains_after_change(&http, &tcp, "db", "dc1").map_err(|error| error.to_string()),
+        Err(why.to_owned())
+    );
+    assert_eq!(check_chains_after_change(&http[..1], &http, "db", "dc1"), Ok(()));
     // A change is accepted if the chain was already broken before the change.
-    assert_eq!(check_change(&tcp, &tcp, "db", "dc1"), Ok(()));
+    assert_eq!(check_chains_after_change(&tcp, &tcp, "db", "dc1"), Ok(()));
 }
 
 #[test]

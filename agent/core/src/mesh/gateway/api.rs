@@ -161,8 +161,8 @@ fn listener_error(listener: &ApiListener<'_>, cause: ValidationError) -> Listene
     ListenerError::Api { name: listener.name.to_owned(), cause }
 }
 
-/// Compiles the listeners of an API gateway from `entries`, the gateway's routes and certificates. A listener that must
-/// stay closed yields an `Err` with the reason.
+/// Compiles the listeners of an API gateway. `entries` holds the gateway's routes and certificates. A listener that
+/// must stay closed yields an `Err` with the reason.
 pub(super) fn compile_api_listeners(gateway: &Value, entries: &[Value]) -> Vec<Result<Listener, ListenerError>> {
     let find = |kind: &str, name: &str| {
         entries
@@ -226,7 +226,7 @@ pub(super) fn route_problems(entry: &Entry, find: &EntryLookup<'_>) -> Vec<Strin
     problems
 }
 
-/// Explains why an item of a route's `Parents` matches no listener. Returns `None` if it matches one.
+/// Explains why an item of a route's `Parents` matches no listener. Returns `None` if the item matches a listener.
 fn why_unbound(parent: &Reference<'_>, route: &Route<'_>, gateway: Option<&Entry>) -> Option<String> {
     let Reference { name, section, .. } = *parent;
     let Some(gateway) = gateway else { return Some(format!("the api-gateway entry {name:?} does not exist")) };
@@ -247,11 +247,11 @@ fn why_unbound(parent: &Reference<'_>, route: &Route<'_>, gateway: Option<&Entry
 }
 
 /// Reports the listeners on which an older `tcp-route` takes precedence over `entry`.
-pub(in crate::mesh) fn shadowed_listeners(entry: &Entry, state: &State) -> Vec<String> {
+pub(in crate::mesh) fn shadowed_listener_warnings(entry: &Entry, state: &State) -> Vec<String> {
     let (view, others, mut warnings) =
-        (entry.to_api_json(), Vec::from_iter(state.entries_of(Kind::TcpRoute)), Vec::new());
+        (entry.to_api_json(), Vec::from_iter(state.config_entries_as_json(Kind::TcpRoute)), Vec::new());
     let route = Route::of(&view);
-    for gateway in state.entries_of(Kind::ApiGateway) {
+    for gateway in state.config_entries_as_json(Kind::ApiGateway) {
         let name = string_field_of(&gateway, "Name");
         for listener in ApiGateway::decode(&gateway).listeners.iter().filter(|one| route.is_bound(name, one)) {
             let bound = others.iter().map(Route::of).filter(|other| other.is_bound(name, listener));

@@ -19,7 +19,8 @@ pub(super) const JWT_UNSUPPORTED_MESSAGE: &str =
 pub(super) fn compile_route_rules(written: &[HttpRule<'_>]) -> Result<Vec<Rule>, ValidationError> {
     let mut rules = Vec::new();
     for (place, fields) in written.iter().enumerate() {
-        // Validate the rule's filters here, because the rule may have no services.
+        // Build a policy for an empty service only to validate the rule's filters. Otherwise the filters of a rule
+        // without services would not be validated.
         build_route_policy(fields, &HttpService::default()).within(format_args!("Rules[{place}]: "))?;
         let services = fields.services.iter().enumerate();
         let backends = services
@@ -81,7 +82,7 @@ fn build_route_policy(rule: &HttpRule<'_>, service: &HttpService<'_>) -> Result<
     })
 }
 
-/// Merges the header filters of a rule and of its service. A later filter's value for a header wins.
+/// Merges the header filters of a rule and of its service. If several filters set the same header, the last value wins.
 fn merge_headers(
     field: &str,
     filters: [&[WithJson<'_, HeaderModifiers<'_>>]; 2],

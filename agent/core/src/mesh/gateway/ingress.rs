@@ -1,5 +1,5 @@
-//! Compiles an `ingress-gateway` entry. Version 0.6 stored these entries with little validation, so a listener that
-//! cannot be served as written is reported and stays closed.
+//! Compiles an `ingress-gateway` entry. Version 0.6 stored these entries with little validation, so a stored listener
+//! may be impossible to serve as written. Such a listener is reported and stays closed.
 
 use std::collections::BTreeSet;
 
@@ -73,8 +73,8 @@ fn compile_ingress_backend(
     if !values_at_path(service.tls, "SDS.*").is_empty() {
         return Err(ValidationError::unsupported("TLS.SDS", SDS_REMEDY));
     }
-    // An ingress entry has the limits next to `PassiveHealthCheck`, but `UpstreamSettings` expects them in a `Limits`
-    // block.
+    // In an ingress entry, the limit fields are at the same level as `PassiveHealthCheck`. Wrap the limit fields in a
+    // `Limits` block, where `UpstreamSettings` expects them.
     let settings = |fields: &Value| {
         UpstreamSettings::read(
             &json!({"Limits": fields, "PassiveHealthCheck": values_at_path(fields, "PassiveHealthCheck")}),

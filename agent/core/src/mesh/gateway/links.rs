@@ -1,4 +1,4 @@
-//! Links between gateways and the services that they serve. Links are not stored, but derived on each read.
+//! Links between gateways and the services that they serve. Links are not stored; they are derived on each read.
 
 use std::collections::BTreeSet;
 
@@ -29,8 +29,8 @@ pub struct Link {
     pub protocol: String,
     /// The hosts that the listener routes to the service.
     pub hosts: Vec<String>,
-    /// The file of CAs with which a terminating gateway verifies the service. If it is empty, the gateway does not use
-    /// TLS.
+    /// The CA file that a terminating gateway uses to verify the service. If this field is empty, the gateway does not
+    /// use TLS.
     pub ca_file: String,
     /// The client certificate that a terminating gateway presents.
     pub cert_file: String,
@@ -59,7 +59,8 @@ struct ListedService {
 }
 
 impl ServiceList {
-    /// Returns the lists of an ingress or terminating gateway.
+    /// Returns the service lists of a gateway: one for each listener of an ingress gateway, or a single list for a
+    /// terminating gateway.
     fn of_gateway(gateway: &Value) -> Vec<ServiceList> {
         if gateway["Kind"] == Kind::TerminatingGateway.name() {
             let items = TerminatingGateway::decode(gateway)
@@ -76,7 +77,7 @@ impl ServiceList {
             .collect()
     }
 
-    /// Returns the link that names a service, or else the wildcard's link.
+    /// Returns the link that names `service`, or else the link for the wildcard `*`.
     fn link_for(&self, service: &str) -> Option<&Link> {
         let named = |name: &str| self.items.iter().find(|item| item.link.service.eq_ignore_ascii_case(name));
         named(service).or_else(|| named(SERVICE_WILDCARD)).filter(|item| item.is_local).map(|item| &item.link)
@@ -128,8 +129,9 @@ impl State {
         links
     }
 
-    /// Looks up a gateway's entry by name, ignoring only ASCII case, as ACLs do. Entry IDs ignore Unicode case, so a
-    /// plain lookup could return the entry for a name that ACLs treat as different.
+    /// Looks up a gateway's entry by name. Like ACLs, the lookup ignores the case of ASCII letters only. A lookup by
+    /// entry ID is not enough, because IDs also ignore the case of non-ASCII letters. It could return an entry that
+    /// ACLs consider to have a different name.
     pub(super) fn gateway_entry(&self, kind: Kind, name: &str) -> Option<Entry> {
         Entry::find(self, kind, name).filter(|entry| entry.name.eq_ignore_ascii_case(name))
     }
@@ -187,10 +189,10 @@ impl State {
     }
 
     pub(super) fn gateway_route_entries(&self) -> impl Iterator<Item = Value> {
-        [Kind::HttpRoute, Kind::TcpRoute].into_iter().flat_map(|kind| self.entries_of(kind))
+        [Kind::HttpRoute, Kind::TcpRoute].into_iter().flat_map(|kind| self.config_entries_as_json(kind))
     }
 
-    pub(in crate::mesh) fn entries_of(&self, kind: Kind) -> impl Iterator<Item = Value> {
+    pub(in crate::mesh) fn config_entries_as_json(&self, kind: Kind) -> impl Iterator<Item = Value> {
         let documents = self.documents_with_id_prefix(Collection::ConfigEntry, format!("{kind}/"));
         documents.filter_map(|(_, document)| Entry::from_document(document)).map(|entry| entry.to_api_json())
     }
@@ -215,7 +217,10 @@ impl State {
         let serves = |gateway: &Value| {
             ServiceList::of_gateway(gateway).iter().any(|one| self.resolve_link(one, service).is_some())
         };
-        self.entries_of(kind).filter(serves).map(|gateway| fold_case(string_field_of(&gateway, "Name"))).collect()
+        self.config_entries_as_json(kind)
+            .filter(serves)
+            .map(|gateway| fold_case(string_field_of(&gateway, "Name")))
+            .collect()
     }
 
     /// Returns an upper bound on the index of the last change to an entry of `kind`; zero if no entry was ever written

@@ -161,8 +161,8 @@ impl Rule {
         })
     }
 
-    /// Replaces the matched prefix of a path. A path such as `/api../x` can produce a result with a dot segment, which
-    /// the proxy rejects.
+    /// Replaces the matched prefix of a path. The result can contain a `.` or `..` segment, for example if the prefix
+    /// `/api` of `/api../x` is replaced with `/`. The proxy rejects such a result.
     fn rewrite(&self, path: &str, replacement: &str) -> Option<Rewrite> {
         let prefix = match &self.conditions.path {
             Some(TextMatch::Exact(_) | TextMatch::Regex(_)) => {

@@ -1,8 +1,9 @@
 //! The rules of the gateways that an agent runs.
 //!
-//! A server collects the config entries of one gateway in a [`Snapshot`]. The agent compiles an `ingress-gateway` entry,
-//! or an `api-gateway` entry with its routes, into the same [`Listener`]s. [`Link`]s list the services of a gateway, for
-//! the catalog and for terminating gateways.
+//! A server collects the config entries of one gateway in a [`Snapshot`]. The agent compiles the snapshot into
+//! [`Listener`]s. The same `Listener` type represents the listeners of both `ingress-gateway` and `api-gateway`
+//! entries, including their routes. A gateway's [`Link`]s name its services; the catalog and terminating gateways use
+//! these links.
 
 mod api;
 mod http_route;
@@ -22,7 +23,7 @@ use super::chain::{EntryLookup, protocol};
 use super::entry::{Entry, string_field_of};
 use super::validation::{ValidationError, invalid};
 
-pub(super) use api::shadowed_listeners;
+pub(super) use api::shadowed_listener_warnings;
 pub use links::Link;
 pub use listener::{Backend, Certificate, Listener, ListenerError, ListenerTls, Routes, VirtualHosts};
 pub use snapshot::Snapshot;
@@ -43,7 +44,8 @@ pub(super) fn check(entry: &mut Entry) -> Result<(), ValidationError> {
     }
 }
 
-/// Returns a warning for each part of an entry that a gateway does not serve, given the other entries.
+/// Returns a warning for each part of `entry` that the gateway will not serve. The result depends on the other entries,
+/// which `find` looks up.
 pub(super) fn gateway_entry_warnings(entry: &Entry, find: &EntryLookup<'_>) -> Vec<String> {
     match entry.kind {
         Kind::IngressGateway => ingress::ingress_warnings(entry, find),

@@ -51,7 +51,7 @@ impl<'a> Route<'a> {
         self.parents.iter().any(|parent| self.parent_selects(parent, gateway, listener))
     }
 
-    /// The host patterns that both the route and a listener cover.
+    /// Returns the host patterns that are covered by both the route and `listener`.
     pub fn hosts_shared_with_listener(&self, listener: &ApiListener<'_>) -> Vec<String> {
         let own = Some(host_name(listener.hostname)).filter(|host| !host.is_empty());
         let own = own.unwrap_or_else(|| "*".to_owned());

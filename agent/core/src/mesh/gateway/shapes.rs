@@ -5,7 +5,7 @@ use serde_json::Value;
 use crate::mesh::block::{DurationText, NullableStrings, WithJson, blocks};
 use crate::mesh::kinds::HeaderModifiers;
 
-/// The paths that take effect in the `Defaults` of an ingress gateway.
+/// The fields in an ingress gateway's `Defaults` that have an effect, as paths separated by `|`.
 const EFFECTIVE_INGRESS_DEFAULTS_PATHS: &str =
     "MaxConnections|MaxPendingRequests|MaxConcurrentRequests|PassiveHealthCheck";
 

@@ -75,7 +75,7 @@ impl State {
             let references = listeners.iter().flat_map(|listener| &listener.tls.certificates);
             entries.extend(references.filter_map(|one| view(one.kind.parse().ok()?, one.name)));
         }
-        let index = match self.has_wildcard(kind, name) {
+        let index = match self.has_wildcard_service(kind, name) {
             true => self.gateway_links_index(),
             false => self.documents_change_index(Collection::ConfigEntry),
         };
@@ -90,13 +90,13 @@ impl State {
     /// the catalog.
     #[must_use]
     pub fn gateway_topics(&self, kind: Kind, name: &str) -> Vec<Topic> {
-        match self.has_wildcard(kind, name) {
+        match self.has_wildcard_service(kind, name) {
             true => Topic::gateway_links(),
             false => vec![Topic::documents(Collection::ConfigEntry)],
         }
     }
 
-    fn has_wildcard(&self, kind: Kind, name: &str) -> bool {
+    fn has_wildcard_service(&self, kind: Kind, name: &str) -> bool {
         Entry::find(self, kind, name).is_some_and(|entry| {
             ["Services.Name", "Listeners.Services.Name"]
                 .iter()

@@ -9,8 +9,8 @@ use crate::replication::records::{CONFIG_ENTRY_COLLECTIONS, plan, record_changes
 use crate::state::trial::StateHarness;
 use crate::state::{Command, State};
 
-const CHAIN: &str = "-----BEGIN CERTIFICATE-----";
-const KEY: &str = "-----BEGIN PRIVATE KEY-----";
+const CERTIFICATE_CHAIN_PEM: &str = "-----BEGIN CERTIFICATE-----";
+const PRIVATE_KEY_PEM: &str = "-----BEGIN PRIVATE KEY-----";
 
 fn validated_entry(written: &Value) -> Result<Entry, String> {
     let mut entry = Entry::read(written).map_err(|error| error.to_string())?;
@@ -91,7 +91,7 @@ fn an_invalid_or_unsupported_ingress_listener_stays_closed_and_is_reported() {
 }
 
 #[test]
-fn a_listener_cannot_disable_the_tls_of_its_gateway() {
+fn a_listener_cannot_disable_tls_if_the_gateway_enables_tls() {
     let services = json!([{"Name": "web", "Hosts": ["Web.test:443", "*"]}]);
     let mut entry = gateway(
         Kind::IngressGateway,
@@ -139,7 +139,7 @@ fn an_api_gateway_uses_the_most_specific_route_rule_for_the_requested_host() {
 }
 
 #[test]
-fn invalid_and_unenforceable_entries_are_rejected_with_the_field_name() {
+fn an_invalid_or_unenforceable_entry_is_rejected_with_the_field_name() {
     let jwt = json!({"JWT": {"Providers": [{"Name": "idp"}]}});
     let listener =
         |field: &str, value: Value| gateway(Kind::ApiGateway, json!({"Name": "a", "Port": 80, field: value}));
@@ -163,8 +163,8 @@ fn invalid_and_unenforceable_entries_are_rejected_with_the_field_name() {
             "Rules[0].Services[0]: Partition",
         ),
         (json!({"Kind": Kind::TcpRoute, "Name": "r", "Services": [{"Name": "a"}, {"Name": "b"}]}), "Services must"),
-        (inline(CHAIN, "hidden"), "PrivateKey must"),
-        (inline(&format!("{CHAIN}{KEY}"), KEY), "Certificate must"),
+        (inline(CERTIFICATE_CHAIN_PEM, "hidden"), "PrivateKey must"),
+        (inline(&format!("{CERTIFICATE_CHAIN_PEM}{PRIVATE_KEY_PEM}"), PRIVATE_KEY_PEM), "Certificate must"),
     ] {
         let error = validated_entry(&entry).expect_err(expected);
         assert!(error.starts_with(expected), "{error}");
@@ -173,16 +173,17 @@ fn invalid_and_unenforceable_entries_are_rejected_with_the_field_name() {
 
 #[test]
 fn a_private_key_is_sent_only_to_the_gateway_that_references_its_certificate() {
-    let certificate = json!({"Kind": Kind::InlineCertificate, "Name": "c", "Certificate": CHAIN, "PrivateKey": KEY});
+    let certificate = json!({"Kind": Kind::InlineCertificate, "Name": "c", "Certificate": CERTIFICATE_CHAIN_PEM, "PrivateKey": PRIVATE_KEY_PEM});
     let secured = gateway(
         Kind::ApiGateway,
         json!({"Name": "a", "Port": 443, "Protocol": "http", "TLS": {"Certificates": {"Name": "c"}}}),
     );
     assert!(listeners(Kind::ApiGateway, std::slice::from_ref(&secured))[0].is_err(), "the certificate is missing");
     let state = state_with_gateway_entries(&[certificate.clone(), secured]);
-    let has_key = |name| json!(state.gateway_snapshot(Kind::ApiGateway, name).value).to_string().contains(KEY);
+    let has_key =
+        |name| json!(state.gateway_snapshot(Kind::ApiGateway, name).value).to_string().contains(PRIVATE_KEY_PEM);
     assert_eq!([has_key("gw"), has_key("other")], [true, false]);
-    assert!(!validated_entry(&certificate).unwrap().to_redacted_api_json().to_string().contains(KEY));
+    assert!(!validated_entry(&certificate).unwrap().to_redacted_api_json().to_string().contains(PRIVATE_KEY_PEM));
 
     let mut secondary = StateHarness::new();
     for command in plan(
@@ -202,7 +203,7 @@ fn a_private_key_is_sent_only_to_the_gateway_that_references_its_certificate() {
 }
 
 #[test]
-fn entries_that_use_gateway_features_require_the_matching_feature_level() {
+fn an_entry_requires_the_gateways_feature_level_only_if_it_uses_a_newer_feature() {
     let mesh = |http: Value| json!({"Kind": "mesh", "HTTP": http});
     for (entry, level) in [
         (gateway(Kind::IngressGateway, Value::Null), crate::level::MESH),

@@ -18,10 +18,10 @@ pub struct InstanceKey {
 
 /// The proxy's next step after an attempt to send a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum AfterAttempt {
+pub enum ActionAfterAttempt {
     /// The instance has not received the request, so the proxy sends it to another instance immediately.
     OtherInstance,
-    /// The route's policy sends the request again after this backoff.
+    /// The route's retry policy allows another attempt, so the proxy sends the request again after this backoff.
     Retry(Duration),
     /// The result goes to the client.
     Finish,
@@ -70,18 +70,18 @@ impl AttemptHistory {
         outcome: Outcome,
         policy: &RetryPolicy,
         random: u64,
-    ) -> AfterAttempt {
+    ) -> ActionAfterAttempt {
         match instance {
             Some(instance) if matches!(outcome, Outcome::ConnectFailure | Outcome::Refused) => {
                 self.exclude(instance);
-                return AfterAttempt::OtherInstance;
+                return ActionAfterAttempt::OtherInstance;
             }
-            _ if !policy.allows_retry(outcome, self.retries) => return AfterAttempt::Finish,
+            _ if !policy.allows_retry(outcome, self.retries) => return ActionAfterAttempt::Finish,
             Some(instance) => self.avoided.push(instance.id),
             None => self.unreachable.clear(),
         }
         self.retries += 1;
-        AfterAttempt::Retry(RetryPolicy::backoff(self.retries - 1, random))
+        ActionAfterAttempt::Retry(RetryPolicy::backoff(self.retries - 1, random))
     }
 }
 
@@ -105,39 +105,39 @@ mod tests {
     }
 
     #[test]
-    fn a_request_without_a_retry_policy_is_retried_only_if_it_was_not_delivered() {
+    fn without_a_retry_policy_only_an_undelivered_request_is_retried() {
         let (mut history, policy) = (AttemptHistory::default(), RetryPolicy::default());
         for outcome in [Outcome::Reset, UNAVAILABLE] {
-            assert_eq!(history.step(Some(key(1)), outcome, &policy, 0), AfterAttempt::Finish);
+            assert_eq!(history.step(Some(key(1)), outcome, &policy, 0), ActionAfterAttempt::Finish);
         }
         assert!(history.is_empty());
         for (id, outcome) in [(1, Outcome::ConnectFailure), (3, Outcome::Refused), (4, Outcome::ConnectFailure)] {
             assert!(!history.is_exhausted(0));
-            assert_eq!(history.step(Some(key(id)), outcome, &policy, 0), AfterAttempt::OtherInstance);
+            assert_eq!(history.step(Some(key(id)), outcome, &policy, 0), ActionAfterAttempt::OtherInstance);
         }
         assert_eq!((history.is_exhausted(0), history.is_exhausted(1)), (true, false));
         assert_eq!((usable_instances(&history, 0), usable_instances(&history, 1)), (vec![2], vec![1, 2]));
-        assert_eq!(history.step(None, Outcome::ConnectFailure, &policy, 0), AfterAttempt::Finish);
+        assert_eq!(history.step(None, Outcome::ConnectFailure, &policy, 0), ActionAfterAttempt::Finish);
     }
 
     #[test]
-    fn a_retry_prefers_another_instance_until_the_retries_are_used_up() {
+    fn a_failed_request_is_retried_on_an_untried_instance_first_until_the_retry_limit() {
         let policy = RetryPolicy::new(&Field::decode(&json!({"NumRetries": 2, "RetryOnStatusCodes": [503]})));
         let mut history = AttemptHistory::default();
         for (id, remaining) in [(1, vec![2]), (2, vec![1, 2])] {
-            assert!(matches!(history.step(Some(key(id)), UNAVAILABLE, &policy, 0), AfterAttempt::Retry(_)));
+            assert!(matches!(history.step(Some(key(id)), UNAVAILABLE, &policy, 0), ActionAfterAttempt::Retry(_)));
             assert_eq!(usable_instances(&history, 0), remaining);
         }
-        assert_eq!(history.step(Some(key(1)), UNAVAILABLE, &policy, 0), AfterAttempt::Finish);
+        assert_eq!(history.step(Some(key(1)), UNAVAILABLE, &policy, 0), ActionAfterAttempt::Finish);
     }
 
     #[test]
-    fn a_retry_starts_over_with_all_instances_if_none_was_reachable() {
+    fn a_retry_can_use_all_instances_again_if_none_was_reachable() {
         let policy = RetryPolicy::new(&Field::decode(&json!({"RetryOnConnectFailure": true})));
         let mut history = AttemptHistory::default();
         [1, 2].into_iter().for_each(|id| history.exclude(key(id)));
         assert!(usable_instances(&history, 0).is_empty());
-        assert!(matches!(history.step(None, Outcome::ConnectFailure, &policy, 0), AfterAttempt::Retry(_)));
+        assert!(matches!(history.step(None, Outcome::ConnectFailure, &policy, 0), ActionAfterAttempt::Retry(_)));
         assert_eq!(usable_instances(&history, 0), [1, 2]);
     }
 }

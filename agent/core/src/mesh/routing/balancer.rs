@@ -24,15 +24,15 @@ enum Policy {
     Random,
     /// Selects the least busy of this many randomly chosen instances.
     LeastRequest(usize),
-    /// `ring_hash` and `maglev`. Both are implemented as rendezvous hashing, which remaps as few keys as those
-    /// algorithms do and needs no lookup table.
+    /// The policies `ring_hash` and `maglev`. Both are implemented as rendezvous hashing, which needs no lookup table.
+    /// When the set of instances changes, it moves no more keys between instances than the original algorithms do.
     Hash(Vec<HashPolicy>),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct HashPolicy {
     input: HashInput,
-    /// Whether later hash policies are skipped if the request has a value for this policy.
+    /// Whether to skip the later hash policies if this policy's `input` yields a value to hash.
     terminal: bool,
 }
 
@@ -40,7 +40,7 @@ struct HashPolicy {
 enum HashInput {
     Header(String),
     Parameter(String),
-    /// The cookie's name, and the attributes with which the proxy creates the cookie if the request lacks it.
+    /// The cookie's name and attributes. The proxy uses the attributes to create the cookie if the request lacks it.
     Cookie(String, Option<String>),
     SourceAddress,
 }
@@ -131,7 +131,8 @@ impl LoadBalancer {
             (Policy::RoundRobin, _) => pick_candidate_by_weight(candidates, draw.turn.wrapping_mul(GOLDEN_RATIO_STEP)),
             (Policy::LeastRequest(choices), _) => {
                 let start = pick_candidate_by_weight(candidates, draw.random)?;
-                // Each step selects a different candidate, so that an instance is never compared with itself.
+                // Draw the remaining choices without repetition from the candidates other than `start`, so that an
+                // instance is never compared with itself.
                 let others = candidates.len() - 1;
                 let offset = mix_bits(draw.random) as usize % others.max(1);
                 let rest = (0..others.min(choices - 1)).map(|step| start + 1 + (offset + step) % others);

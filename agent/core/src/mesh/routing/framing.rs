@@ -4,7 +4,8 @@
 //! and hides `Content-Length`, so the proxy needs the raw bytes to reject the request. The scanner only detects
 //! requests to reject: it never decides where a forwarded message ends.
 
-/// The number of bytes kept from the start of each line. This is enough for either header name and any length value.
+/// The number of bytes kept from the start of each line. This is enough for the name `Content-Length` or
+/// `Transfer-Encoding`, and for any length value.
 const LINE_PREFIX_BYTES_MAX: usize = 64;
 
 /// A scanner that tracks the boundaries of the HTTP/1.1 requests on one connection.
@@ -110,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_request_is_ambiguous_only_if_it_has_both_length_headers() {
+    fn request_framing_is_ambiguous_only_with_both_content_length_and_transfer_encoding() {
         let both = "POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\ncontent-LENGTH: 5\r\n\r\n";
         let length = both.len();
         let bytes = format!(

@@ -23,7 +23,8 @@ pub struct HeaderChanges {
 }
 
 impl HeaderChanges {
-    /// Reads a `RequestHeaders` or `ResponseHeaders` block in any spelling. Null changes nothing.
+    /// Reads a `RequestHeaders` or `ResponseHeaders` block, with field names in any spelling. A null block changes no
+    /// headers.
     ///
     /// # Errors
     /// A field is unknown, or a header is invalid or reserved.
@@ -42,8 +43,8 @@ impl HeaderChanges {
         Ok(HeaderChanges { add: pairs(add)?, set: pairs(set)?, remove })
     }
 
-    /// Merges these changes of an inner splitter with the changes of the `outer` splitter. The inner splitter's value
-    /// for a header wins.
+    /// Merges `self`, the changes of an inner splitter, with the changes of the `outer` splitter. If both have a value
+    /// for a header, the inner splitter's value wins.
     #[must_use]
     pub fn merge_with_outer(self, outer: &HeaderChanges) -> HeaderChanges {
         let merge = |mut inner: Vec<(String, String)>, outer: &[(String, String)]| {

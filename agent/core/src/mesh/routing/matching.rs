@@ -55,8 +55,8 @@ impl TextMatch {
     /// The expression is invalid or too large.
     pub fn regex(pattern: &str) -> Result<TextMatch, ValidationError> {
         let build = |pattern: &str| RegexBuilder::new(pattern).size_limit(REGEX_BYTES_MAX).build();
-        // Compile the pattern by itself first, to reject a pattern such as `a)|(b` that would close the anchoring
-        // group.
+        // First compile the pattern without anchors. This rejects a pattern such as `a)|(b`, whose `)` would close the
+        // group in `^(?:...)$`.
         let anchored = build(pattern).and_then(|_| build(&format!("^(?:{pattern})$")));
         anchored.map(TextMatch::Regex).map_err(|cause| ValidationError::Regex { pattern: pattern.to_owned(), cause })
     }
@@ -83,7 +83,8 @@ impl TextMatch {
         }
     }
 
-    /// Compiles the comparison of a condition, which may set at most one kind of comparison.
+    /// Compiles the match that a condition specifies, such as `Exact` or `Prefix`. A condition may specify at most one
+    /// kind of match.
     fn read(fields: &HeaderCondition<'_>) -> Result<Option<TextMatch>, ValidationError> {
         let given = |text: &str| (!text.is_empty()).then(|| text.to_owned());
         let conditions = [
@@ -111,7 +112,8 @@ pub struct HeaderMatch {
     pub value: TextMatch,
     /// Whether the case of the value is ignored.
     pub ignore_case: bool,
-    /// Whether the condition is negated. As in Consul, a missing header satisfies only a negated `Present`.
+    /// Whether the condition is negated. As in Consul, a missing header fails every condition except a negated
+    /// `Present`.
     pub invert: bool,
 }
 
@@ -130,8 +132,8 @@ impl HeaderMatch {
         })
     }
 
-    /// Whether a header's value satisfies the condition. The host header matches in any case, and with or without its
-    /// port and final dot.
+    /// Whether a header's value satisfies the condition. The host header is compared case-insensitively, both with and
+    /// without its port and final dot.
     fn accepts_header(&self, value: Option<&str>, splits_values: bool) -> bool {
         match value {
             Some(host) if matches!(self.name.as_str(), "host" | ":authority") => {
@@ -164,15 +166,15 @@ pub struct RequestMatch {
     pub methods: Vec<String>,
     /// The conditions on headers.
     pub headers: Vec<HeaderMatch>,
-    /// Whether each comma-separated value of a header is tested separately, and one match suffices. This prevents a
-    /// client from evading a match by repeating the header.
+    /// Whether a header condition also tests each comma-separated value separately, and is satisfied if any value
+    /// matches. This prevents a client from evading a match by repeating the header.
     pub splits_header_values: bool,
     /// The conditions on query parameters.
     pub query: Vec<HeaderMatch>,
 }
 
 impl RequestMatch {
-    /// Reads an `HTTP` block in any spelling. Null matches every request.
+    /// Reads an `HTTP` block, with field names in any spelling. A null block matches every request.
     ///
     /// # Errors
     /// A field is unknown or invalid.

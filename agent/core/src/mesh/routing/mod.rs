@@ -20,7 +20,7 @@ use std::time::Duration;
 use agent_compat::duration;
 use serde_json::Value;
 
-pub use attempts::{AfterAttempt, AttemptHistory, InstanceKey};
+pub use attempts::{ActionAfterAttempt, AttemptHistory, InstanceKey};
 pub use balancer::{Affinity, Candidate, LoadBalancer, SelectionInput, stable_hash};
 pub use framing::FramingScanner;
 pub use headers::HeaderChanges;

@@ -10,13 +10,13 @@ use crate::mesh::proxy_policy::parse_count;
 use crate::mesh::shape::values_at_path;
 
 /// The longest ejection, unless `BaseEjectionTime` is longer.
-const EJECTION_TIME_MAX: Duration = Duration::from_secs(300);
+const EJECTION_DURATION_MAX: Duration = Duration::from_secs(300);
 
 /// The `PassiveHealthCheck` of an upstream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PassiveHealthCheck {
-    /// The recovery interval. Each such interval without an ejection shortens the instance's next ejection by
-    /// `base_ejection`.
+    /// The recovery interval. Each time this interval passes without an ejection, the instance's next ejection becomes
+    /// shorter by `base_ejection`.
     interval: Duration,
     max_failures: usize,
     /// The probability of an ejection, in percent.
@@ -29,7 +29,8 @@ impl PassiveHealthCheck {
     /// Reads a `PassiveHealthCheck` block, with field names in any spelling. Missing fields have Consul's defaults.
     #[must_use]
     pub fn read(block: &Value) -> PassiveHealthCheck {
-        // Read the percentages without `select`, which skips zeros: in these fields, zero disables ejection.
+        // Do not read the percentages with `positive_number_at`, because it skips zeros. In these fields, zero disables
+        // ejection.
         let percent = |name: &str, default: usize| {
             let mut fields = block.as_object().into_iter().flatten();
             let written = fields.find(|(key, _)| key.replace('_', "").eq_ignore_ascii_case(name));
@@ -50,8 +51,8 @@ impl PassiveHealthCheck {
         values_at_path(settings, "PassiveHealthCheck").into_iter().next().map(PassiveHealthCheck::read)
     }
 
-    /// Whether another instance may be ejected, given that `ejected` of `total` already are. The first ejection is
-    /// always allowed, unless the limit is 0%.
+    /// Whether another instance may be ejected when `ejected` of the `total` instances are already ejected. The first
+    /// ejection is always allowed, unless the limit is 0%.
     #[must_use]
     pub fn may_eject(&self, ejected: usize, total: usize) -> bool {
         self.max_ejection_percent > 0
@@ -92,7 +93,7 @@ impl InstanceHealth {
             self.ejected_until.map_or(Duration::ZERO, |end| now.since_start().saturating_sub(end.since_start()));
         let forgiven = u32::try_from(healthy.as_nanos() / check.interval.as_nanos()).unwrap_or(u32::MAX);
         self.steps = self.steps.saturating_sub(forgiven).saturating_add(1);
-        let length = check.base_ejection.saturating_mul(self.steps).min(EJECTION_TIME_MAX.max(check.base_ejection));
+        let length = check.base_ejection.saturating_mul(self.steps).min(EJECTION_DURATION_MAX.max(check.base_ejection));
         self.ejected_until = Some(Instant::from_start(now.since_start() + length));
         length
     }

@@ -79,7 +79,7 @@ impl Outcome {
     #[must_use]
     pub fn is_failure(self) -> bool {
         match self {
-            // The listed gRPC codes correspond to a 5xx status.
+            // The gRPC codes in the `matches!` pattern count as failures, because they correspond to 5xx statuses.
             Outcome::Response { status, grpc_status, .. } => {
                 status >= 500 || matches!(grpc_status, Some(2 | 4 | 12..=15))
             }

@@ -1,14 +1,15 @@
 //! Repairs the malformed HTTP/1 response heads that embedded web servers send and browsers accept.
 //!
-//! The repair joins folded lines, removes stray spaces and drops lines that are not headers. It never guesses where a
-//! response ends: after a wrong guess, the rest of one response could reach another client of a pooled connection.
+//! The repair joins folded lines, removes stray spaces and drops lines that are not headers. The repair never guesses
+//! where a response ends. After a wrong guess, the rest of one response could reach the next client that uses the same
+//! pooled connection.
 
 use std::mem::take;
 
 /// The headers that decide where a response ends.
 const FRAMING_HEADERS: [&[u8]; 2] = [b"content-length", b"transfer-encoding"];
 
-/// The initial capacity of a repaired head, which saves most heads several reallocations.
+/// The initial buffer capacity for a repaired head. For most heads, this capacity avoids several reallocations.
 const TYPICAL_HEAD_BYTES: usize = 512;
 
 /// Why a response head cannot be repaired.
@@ -31,7 +32,7 @@ pub enum ResponseHeadError {
 /// Repairs the head of one response, and of the interim (1xx) responses before it.
 #[derive(Debug)]
 pub struct ResponseHeadRepairer {
-    /// The number of bytes that the heads may still have.
+    /// The number of bytes left before the heads, taken together, reach the size limit.
     bytes_left: usize,
     /// The start of an incomplete line.
     line: Vec<u8>,
@@ -64,8 +65,8 @@ impl ResponseHeadRepairer {
         ResponseHeadRepairer { bytes_left: bytes_max, line: Vec::new(), head: RepairedHead::default() }
     }
 
-    /// Reads the next bytes from the service, and appends each complete head to `output`. Returns true after the final
-    /// head, which is followed in `output` by the rest of `input`.
+    /// Reads the next bytes from the service, and appends each complete head to `output`. When the final head is
+    /// complete, also appends the rest of `input` and returns true.
     ///
     /// # Errors
     /// The head cannot be repaired safely.
@@ -130,11 +131,11 @@ impl RepairedHead {
     }
 
     fn add_folded_line(&mut self, text: &[u8]) -> Result<(), ResponseHeadError> {
-        let is_like_framing_header = split_at_colon(text).is_some_and(|(name, _)| mentions_framing(name));
+        let is_like_framing_header = split_at_colon(text).is_some_and(|(name, _)| contains_framing_header_name(name));
         match self.last_line {
             _ if text.is_empty() => {}
             LastLine::Header if !is_like_framing_header => self.append_text(text),
-            LastLine::NotAHeader if !mentions_framing(text) => {}
+            LastLine::NotAHeader if !contains_framing_header_name(text) => {}
             _ => return Err(ResponseHeadError::AmbiguousFraming),
         }
         Ok(())
@@ -144,7 +145,7 @@ impl RepairedHead {
         let header = split_at_colon(line).filter(|(name, _)| is_token(name.trim_ascii_end()));
         let Some((sent_name, value)) = header else {
             self.last_line = LastLine::NotAHeader;
-            return if mentions_framing(line) { Err(ResponseHeadError::AmbiguousFraming) } else { Ok(()) };
+            return if contains_framing_header_name(line) { Err(ResponseHeadError::AmbiguousFraming) } else { Ok(()) };
         };
         let name = sent_name.trim_ascii_end();
         self.last_line = LastLine::Header;
@@ -160,14 +161,14 @@ impl RepairedHead {
         Ok(())
     }
 
-    /// Appends a space and `text`, in which each control character becomes a space.
+    /// Appends a space and then `text`. Replaces each control character in `text` with a space.
     fn append_text(&mut self, text: &[u8]) {
         self.bytes.push(b' ');
         self.bytes.extend(text.iter().map(|byte| if is_forbidden_in_value(*byte) { b' ' } else { *byte }));
     }
 }
 
-/// Whether the start of a line can still become a status line. A few spaces may precede it.
+/// Whether `start` could be the beginning of a status line. A few leading spaces are allowed.
 fn may_be_status_line(start: &[u8]) -> bool {
     let start = start[..start.len().min(16)].trim_ascii_start();
     start.iter().zip(b"HTTP/").all(|(sent, expected)| sent.eq_ignore_ascii_case(expected))
@@ -178,7 +179,7 @@ fn split_at_colon(line: &[u8]) -> Option<(&[u8], &[u8])> {
     Some((&line[..colon], &line[colon + 1..]))
 }
 
-fn mentions_framing(text: &[u8]) -> bool {
+fn contains_framing_header_name(text: &[u8]) -> bool {
     FRAMING_HEADERS.iter().any(|name| text.windows(name.len()).any(|part| part.eq_ignore_ascii_case(name)))
 }
 
@@ -240,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn another_protocol_or_an_endless_head_is_rejected_before_its_end() {
+    fn non_http_data_and_oversized_heads_are_rejected_early() {
         assert_eq!(repair("SSH-2.0", 1), Err(ResponseHeadError::NotHttp));
         assert_eq!(repair(&"HTTP/1.1 100\r\n\r\n".repeat(20), 7), Err(ResponseHeadError::TooLarge));
     }

@@ -1,11 +1,11 @@
-//! The rewritten path of a request, and the reverse translation for the redirects in its response.
+//! Path rewriting for requests, and the reverse translation for redirect URLs in responses.
 
 /// The result of a route's path rewrite.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rewrite {
     /// The path that the service receives.
     pub path: String,
-    /// The prefixes that the route exchanges; `None` unless the route matches by prefix.
+    /// The matched prefix and its replacement; `None` unless the route matches by prefix.
     pub prefixes: Option<PrefixMapping>,
 }
 
@@ -30,18 +30,21 @@ impl PrefixMapping {
         &self.public
     }
 
-    /// The mapping between the client and the service, if the route with `earlier` has already rewritten the request.
+    /// Combines two rewrites into one mapping between the client and the service. `earlier` is the mapping of a route
+    /// that has already rewritten the request.
     #[must_use]
     pub fn after(&self, earlier: &PrefixMapping) -> PrefixMapping {
-        let rest = strip_segments(&self.public, &earlier.internal).unwrap_or_default();
+        let rest = strip_path_prefix(&self.public, &earlier.internal).unwrap_or_default();
         PrefixMapping { public: format!("{}{rest}", earlier.public), internal: self.internal.clone() }
     }
 
-    /// Whether a URL from the service already has the public prefix. If it has both prefixes, the longer one decides.
+    /// Whether a URL from the service already has the public prefix. If the URL matches both the public and the
+    /// internal prefix, the longer prefix decides.
     #[must_use]
     pub fn is_public_url(&self, url: &str, host: &str) -> bool {
-        let has =
-            |prefix: &str| split_origin(url, host).is_some_and(|(_, target)| strip_segments(target, prefix).is_some());
+        let has = |prefix: &str| {
+            split_origin(url, host).is_some_and(|(_, target)| strip_path_prefix(target, prefix).is_some())
+        };
         has(&self.public) && (self.public.len() >= self.internal.len() || !has(&self.internal))
     }
 
@@ -50,19 +53,21 @@ impl PrefixMapping {
     #[must_use]
     pub fn public_url(&self, url: &str, host: &str) -> Option<String> {
         let (origin, target) = split_origin(url, host)?;
-        let rest = strip_segments(target, &self.internal).filter(|_| !self.is_public_url(url, host))?;
+        let rest = strip_path_prefix(target, &self.internal).filter(|_| !self.is_public_url(url, host))?;
         let slash = if self.public.is_empty() && !rest.starts_with('/') { "/" } else { "" };
         let target = format!("{}{slash}{rest}", self.public);
         (!starts_with_host(&target)).then(|| format!("{origin}{target}"))
     }
 }
 
-/// Removes `prefix` from a path with an optional query or fragment, if the prefix ends at the end of a segment.
-fn strip_segments<'a>(target: &'a str, prefix: &str) -> Option<&'a str> {
+/// Removes `prefix` from `target` if the prefix ends at a path segment boundary. `target` is a path that may be
+/// followed by a query or a fragment.
+fn strip_path_prefix<'a>(target: &'a str, prefix: &str) -> Option<&'a str> {
     target.strip_prefix(prefix).filter(|rest| rest.is_empty() || rest.starts_with(['/', '?', '#']))
 }
 
-/// Whether a browser reads the start of `url` as two slashes, and so the next word as a host name.
+/// Whether a browser interprets the start of `url` as two slashes, and therefore treats the text after them as a host
+/// name.
 fn starts_with_host(url: &str) -> bool {
     url.strip_prefix('/').is_some_and(|rest| rest.trim_start_matches('\t').starts_with(['/', '\\']))
 }
@@ -87,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn a_redirect_inside_the_services_prefix_gets_the_public_prefix() {
+    fn the_internal_prefix_is_replaced_with_the_public_prefix_in_a_redirect_url() {
         for (public, internal, url, expected) in [
             ("/cam/", "/", "/login?next=/", "/cam/login?next=/"),
             ("/cam", "/", "/", "/cam/"),
@@ -102,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn other_redirects_are_unchanged() {
+    fn urls_that_need_no_translation_are_unchanged() {
         for url in ["login", "?a", "", "/cam/login", "//other/a", "/\\other", "http://gw:81/a", "ftp://gw:8080/a"] {
             assert_eq!(translate("/cam", "/", url), None, "{url}");
         }
@@ -117,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn the_public_prefix_covers_the_rewrites_of_a_gateway_and_a_router() {
+    fn the_public_prefix_combines_a_gateway_rewrite_and_a_router_rewrite() {
         let (gateway, router) = (PrefixMapping::new("/shop", "/v2"), PrefixMapping::new("/v2/admin/", "/"));
         assert_eq!(router.after(&gateway).public_prefix(), "/shop/admin");
     }

@@ -22,8 +22,8 @@ pub struct RouteTable {
     routes: Vec<Route>,
 }
 
-/// One route of the table. An invalid part is kept as an error and fails the requests that reach it, because skipping
-/// the part would send those requests to the wrong service.
+/// One route of the table. An invalid part of the route is stored as an error, and requests that reach this part fail.
+/// Skipping the part would send those requests to the wrong service.
 #[derive(Clone, Debug)]
 struct Route {
     conditions: Result<RequestMatch, ValidationError>,
@@ -116,7 +116,7 @@ impl RouteTable {
         RouteTable { protocol: Protocol::Tcp, destinations: vec![destination], routes: vec![route] }
     }
 
-    /// Routes a TCP connection, which has no request to match and takes the last route.
+    /// Routes a TCP connection. Uses the last route, because a connection has no request to match against.
     #[must_use]
     pub fn route_connection(&self, random: u64) -> Option<&ResolvedDestinations> {
         Some(&pick_split_by_weight(&self.routes.last()?.shares, random)?.resolution)
@@ -125,7 +125,7 @@ impl RouteTable {
     /// Routes a request. `random` selects the split.
     ///
     /// # Errors
-    /// The request reaches an invalid route, which an earlier version may have stored.
+    /// The request reaches an invalid route. An earlier version of lictor may have stored such a route.
     pub fn route_request(&self, request: &dyn RequestHead, random: u64) -> Result<Selection<'_>, RouteError> {
         for (index, route) in self.routes.iter().enumerate() {
             let invalid = |cause: &ValidationError| RouteError::InvalidRoute { index, cause: cause.clone() };

@@ -37,7 +37,7 @@ fn compile_route_table(entries: &[Value]) -> RouteTable {
     let find = |kind: Kind, name: &str| entries.iter().find(|one| one.kind == kind && one.name == name).cloned();
     let request = ChainRequest { service: "web", datacenter: "dc1", here: "dc1", ..ChainRequest::default() };
     let chain = compile(&find, &request).expect("a consistent chain");
-    // Proxies on client agents receive the chain as JSON.
+    // Convert the chain to JSON and back, because proxies on client agents receive the chain as JSON.
     RouteTable::compile(&serde_json::from_value(json!(chain)).expect("a chain"))
 }
 
@@ -47,7 +47,7 @@ fn destination_names(table: &RouteTable, resolution: &ResolvedDestinations) -> V
 }
 
 #[test]
-fn every_condition_of_a_match_must_hold() {
+fn a_request_matches_only_if_it_meets_every_route_condition() {
     let request = Request("GET", "/Api/v1?debug&user=ann", &[("x-team", "Blue-7"), ("host", "web")]);
     for (http, expected) in [
         (json!(null), true),
@@ -107,7 +107,7 @@ fn a_request_is_routed_through_the_router_the_splitters_and_the_resolver() {
 }
 
 #[test]
-fn an_invalid_stored_route_fails_the_requests_that_reach_it() {
+fn a_request_fails_when_it_reaches_an_invalid_stored_route() {
     let routes = [json!({"PathExact": "/ok"}), json!({"PathRegex": "("})].map(|http| json!({"Match": {"HTTP": http}}));
     let table = compile_route_table(&[json!({"Kind": "service-router", "Name": "web", "Routes": routes})]);
     assert!(table.route_request(&Request("GET", "/ok", &[]), 0).is_ok());
@@ -171,7 +171,7 @@ fn least_request_avoids_busy_instances_and_ring_hash_is_consistent() {
 }
 
 #[test]
-fn a_client_that_sends_back_a_generated_cookie_keeps_its_affinity_hash() {
+fn the_affinity_hash_is_stable_when_the_client_returns_the_generated_cookie() {
     let policy = json!({"Field": "cookie", "FieldValue": "id", "CookieConfig": {"TTL": "1m", "Path": "/"}});
     let balancer = LoadBalancer::read(&json!({"Policy": "maglev", "HashPolicies": [policy]}));
     let first = balancer.affinity(Some(&Request("GET", "/", &[])), None, 255);
@@ -182,7 +182,7 @@ fn a_client_that_sends_back_a_generated_cookie_keeps_its_affinity_hash() {
 }
 
 #[test]
-fn consecutive_failures_eject_an_instance_for_a_growing_time() {
+fn consecutive_failures_eject_an_instance_and_a_repeated_ejection_lasts_longer() {
     let check = PassiveHealthCheck::read(&json!({"max_failures": 2, "base_ejection_time": "10s"}));
     let at = |seconds| Instant::from_start(Duration::from_secs(seconds));
     let mut health = InstanceHealth::default();

@@ -32,14 +32,15 @@ const UNRESTRICTIVE_FIELDS: &str =
     QueryParam Regex RequestTimeout RetryOn RetryOnConnectFailure RetryOnStatusCodes Suffix ValidateClusters";
 
 /// The kinds that do not configure sidecars. `gateway::tests` and `access::tests` cover their restrictions.
-const OTHER_KINDS: &str =
+const NON_SIDECAR_KINDS: &str =
     "api-gateway file-system-certificate http-route ingress-gateway inline-certificate jwt-provider
     tcp-route terminating-gateway";
 
 #[test]
 fn every_config_entry_field_is_listed_as_implemented_inspected_or_safe_to_ignore() {
     let mut fields = BTreeSet::new();
-    for kind in Kind::ALL.iter().filter(|kind| !OTHER_KINDS.split_whitespace().any(|other| other == kind.name())) {
+    for kind in Kind::ALL.iter().filter(|kind| !NON_SIDECAR_KINDS.split_whitespace().any(|other| other == kind.name()))
+    {
         collect_field_names(&Shape::Object(kind.fields()), &mut fields);
     }
     let classified = [IMPLEMENTED_FIELDS, INSPECTED_FIELDS, RELAXING_FIELDS, UNRESTRICTIVE_FIELDS]

@@ -63,7 +63,7 @@ fn the_largest_valid_manifest_is_within_the_manifest_size_limit() {
 }
 
 #[test]
-fn an_agent_selects_the_best_variant_for_its_engine_and_for_each_newer_engine() {
+fn the_best_variant_is_selected_for_the_current_engine_and_for_each_newer_engine() {
     let all = [
         (47, "aarch64"),
         (48, PORTABLE_TARGET),
@@ -88,7 +88,7 @@ fn every_variant_needs_a_trusted_signature() {
 }
 
 #[test]
-fn a_signature_is_invalid_if_the_component_or_engine_or_target_or_code_changes() {
+fn changing_the_component_or_any_signed_field_of_a_variant_invalidates_the_signature() {
     let changes: [fn(&mut Manifest); 4] = [
         |manifest| manifest.component = Digest::of(b"another component"),
         |manifest| manifest.variants[0].engine = engine(49),
@@ -130,7 +130,7 @@ fn inherited_variants_keep_their_own_signatures() {
 }
 
 #[test]
-fn every_plugin_name_has_its_own_valid_store_name() {
+fn derived_release_names_are_valid_and_distinct_even_for_long_plugin_names() {
     assert_eq!(store_name("ping"), "ping--release");
     let long = ["a".repeat(55), "a".repeat(56), "a".repeat(63), "a".repeat(64)].map(|name| store_name(&name));
     assert!(long.iter().all(|name| check_name(name).is_ok()));

@@ -4,7 +4,7 @@ use super::{Bound, MESSAGES_MAX, Rule, Type, Violations, child_pointer};
 use serde_json::{Map, Number, Value};
 use std::cmp::Ordering;
 
-/// The maximum number of characters of a value or a list of choices in a message.
+/// The maximum length, in characters, of a value or a list of choices that is quoted in an error message.
 const MESSAGE_VALUE_CHARS_MAX: usize = 120;
 
 pub(super) fn check(root: &Rule, value: &Value) -> Result<(), Violations> {

@@ -6,11 +6,12 @@ use agent_compat::go;
 use regex::Regex;
 use serde_json::{Map, Value};
 
-use super::{Bound, DEPTH_MAX, Rule, SCHEMA_COMPLEXITY_MAX, SchemaError, TEXT_BYTES_MAX, Type, child_pointer};
+use super::{Bound, DEPTH_MAX, Rule, SCHEMA_WEIGHT_MAX, SchemaError, TEXT_BYTES_MAX, Type, child_pointer};
 
 /// The maximum size of a compiled pattern, in bytes.
 const PATTERN_BYTES_MAX: usize = 256 << 10;
-/// The weight of a pattern. This weight limits a schema to 64 patterns, which take up to 16 MiB.
+/// The amount that each pattern adds to a schema's weight. The weight limit therefore allows at most 64 patterns, which
+/// take up to 16 MiB.
 const PATTERN_WEIGHT: usize = 16;
 
 pub(super) fn parse(text: &str) -> Result<Rule, SchemaError> {
@@ -52,11 +53,11 @@ impl Parser {
 
     fn add_weight(&mut self, at: &str, weight: usize) -> Result<(), SchemaError> {
         self.weight += weight;
-        match self.weight > SCHEMA_COMPLEXITY_MAX {
+        match self.weight > SCHEMA_WEIGHT_MAX {
             true => Err(error(
                 at,
                 format!(
-                    "is too large: the limit is {SCHEMA_COMPLEXITY_MAX} elements (subschemas, values and names). Each \
+                    "is too large: the limit is {SCHEMA_WEIGHT_MAX} elements (subschemas, values and names). Each \
                      pattern counts as {PATTERN_WEIGHT} elements"
                 ),
             )),

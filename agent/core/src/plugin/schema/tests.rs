@@ -102,10 +102,10 @@ fn schema_size_and_validation_messages_are_bounded() {
     assert!(refused(" ".repeat(TEXT_BYTES_MAX + 1)).contains("longer than 64 KiB"));
     let deep = (0..DEPTH_MAX + 1).fold(json!({}), |inner, _| json!({"items": inner}));
     assert!(refused(deep.to_string()).contains("nested more than 32 levels deep"));
-    let wide: Vec<Value> = (0..SCHEMA_COMPLEXITY_MAX).map(|_| json!({})).collect();
-    let values: Vec<usize> = (0..SCHEMA_COMPLEXITY_MAX).collect();
+    let wide: Vec<Value> = (0..SCHEMA_WEIGHT_MAX).map(|_| json!({})).collect();
+    let values: Vec<usize> = (0..SCHEMA_WEIGHT_MAX).collect();
     let names: Vec<String> = values.iter().map(ToString::to_string).collect();
-    let patterns: Vec<Value> = (0..SCHEMA_COMPLEXITY_MAX / 16).map(|_| json!({"pattern": "a"})).collect();
+    let patterns: Vec<Value> = (0..SCHEMA_WEIGHT_MAX / 16).map(|_| json!({"pattern": "a"})).collect();
     for heavy in
         [json!({"anyOf": wide}), json!({"enum": values}), json!({"required": names}), json!({"anyOf": patterns})]
     {

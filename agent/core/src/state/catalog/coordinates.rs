@@ -10,11 +10,11 @@ use super::Node;
 use crate::state::tables::{Collection, Document, DocumentOp, Index, State, UnixMs, fold_case};
 use agent_gossip::coordinate::Coordinate;
 
-/// The prefix of the document IDs, which end in the folded node name.
+/// The prefix of the IDs of coordinate documents. The case-folded node name follows the prefix.
 const COORDINATE_ID_PREFIX: &str = "coordinate/";
 
 /// How long a coordinate is stored after its last update: 7 days.
-const LIFETIME_MS: u64 = 7 * 24 * 60 * 60 * 1000;
+const COORDINATE_LIFETIME_MS: u64 = 7 * 24 * 60 * 60 * 1000;
 
 #[derive(Serialize, Deserialize)]
 struct StoredCoordinate {
@@ -25,14 +25,14 @@ struct StoredCoordinate {
 
 impl Node {
     /// The operation that stores a coordinate for this node.
-    pub fn put_coordinate(&self, coordinate: Coordinate, now_ms: UnixMs) -> DocumentOp {
+    pub fn put_coordinate_op(&self, coordinate: Coordinate, now_ms: UnixMs) -> DocumentOp {
         let text = serde_json::json!(StoredCoordinate { node_create_index: self.create_index, coordinate }).to_string();
         let mut document = Document::new(
             Collection::Setting,
             &format!("{COORDINATE_ID_PREFIX}{}", fold_case(&self.name)),
             text.into(),
         );
-        document.expires_ms = now_ms.saturating_add(LIFETIME_MS);
+        document.expires_ms = now_ms.saturating_add(COORDINATE_LIFETIME_MS);
         DocumentOp::Put { document: Box::new(document), cas: None }
     }
 }

@@ -12,22 +12,22 @@ impl Write<'_> {
     pub fn deregister(&mut self, node: &str, service_id: Option<&str>, check_id: Option<&str>) {
         let node = fold_name(node);
         match (service_id, check_id) {
-            (Some(service), _) => self.service_remove(&node, service),
-            (None, Some(check)) => self.check_remove(&node, check),
-            (None, None) => self.node_remove(&node),
+            (Some(service), _) => self.remove_service(&node, service),
+            (None, Some(check)) => self.remove_check(&node, check),
+            (None, None) => self.remove_node(&node),
         }
     }
 
     /// Removes a node with its sessions, instances and checks. `node` must be case-folded.
-    pub fn node_remove(&mut self, node: &NodeName) {
+    pub fn remove_node(&mut self, node: &NodeName) {
         let Some(record) = self.state.nodes.get(node).cloned() else { return };
         let services: Vec<ServiceId> = self.state.services_of(node).map(|service| service.id.clone()).collect();
         for id in services {
-            self.service_remove(node, &id);
+            self.remove_service(node, &id);
         }
         let checks: Vec<CheckId> = self.state.checks_of(node).map(|check| check.id.clone()).collect();
         for id in checks {
-            self.check_remove(node, &id);
+            self.remove_check(node, &id);
         }
         self.end_sessions_of_node(node);
         self.state.drop_node(node);
@@ -36,7 +36,7 @@ impl Write<'_> {
     }
 
     /// Removes an instance with its checks. `node` must be case-folded.
-    pub fn service_remove(&mut self, node: &NodeName, id: &str) {
+    pub fn remove_service(&mut self, node: &NodeName, id: &str) {
         let Some(record) = self.state.services.find(node, id).cloned() else { return };
         let checks: Vec<CheckId> = self
             .state
@@ -45,7 +45,7 @@ impl Write<'_> {
             .map(|check| check.id.clone())
             .collect();
         for check in checks {
-            self.check_remove(node, &check);
+            self.remove_check(node, &check);
         }
         let name = fold_name(&record.name);
         self.mark_mesh_service_changed(record.mesh_service_name(), None);
@@ -57,7 +57,7 @@ impl Write<'_> {
     }
 
     /// Removes a check and invalidates the sessions bound to it. `node` must be case-folded.
-    pub fn check_remove(&mut self, node: &NodeName, id: &str) {
+    pub fn remove_check(&mut self, node: &NodeName, id: &str) {
         let Some(record) = self.state.drop_check(node, id) else { return };
         self.mark_check_changed(node, &record);
         self.record_transition(node, id, Some(record.status), None);

@@ -1,7 +1,7 @@
 //! Stores and drops catalog records, and maintains the indexes that are derived from them.
 //!
-//! These functions are the only writers of the catalog's tables. They apply no rules and advance no query index. Store a
-//! node before its instances, and drop it after them.
+//! These functions are the only writers of the catalog's tables. They enforce no catalog rules and do not advance any
+//! query index. Callers must store a node before its instances, and drop the instances before their node.
 
 use std::sync::Arc;
 
@@ -69,7 +69,7 @@ impl State {
             self.update_service_tag_counts(&service, 1);
             old.iter().for_each(|old| self.update_service_tag_counts(old, -1));
         }
-        self.index_mesh_instance(old.as_deref(), Some(&service));
+        self.update_mesh_instance_index(old.as_deref(), Some(&service));
         if let Some(old) = old.filter(|old| !old.name.eq_ignore_ascii_case(&name)) {
             self.remove_instance_from_index(&old);
         }
@@ -87,7 +87,7 @@ impl State {
     pub fn drop_service(&mut self, node: &str, id: &str) {
         let Some(old) = self.services.take(node, id) else { return };
         self.update_service_tag_counts(&old, -1);
-        self.index_mesh_instance(Some(&old), None);
+        self.update_mesh_instance_index(Some(&old), None);
         self.remove_instance_from_index(&old);
     }
 
@@ -108,7 +108,8 @@ impl State {
         }
         self.checks_by_status[check.status as usize].insert(check.clone());
         self.update_instances(&check.node, &check.service_id, |HealthInstance { checks, .. }| {
-            // The node's checks have an empty service ID, and so come first.
+            // The list is sorted by service ID and then check ID. Node checks have an empty service ID, so they come
+            // first.
             match checks.binary_search_by(|other| (&other.service_id, &other.id).cmp(&(&check.service_id, &check.id))) {
                 Ok(at) => checks[at] = check.clone(),
                 Err(at) => {
@@ -127,8 +128,9 @@ impl State {
         Some(old)
     }
 
-    /// Makes an instance share its tag and metadata allocations with adjacent instances of the service, if the values
-    /// are equal. Unlike interning, this needs no pool of values to clean up.
+    /// Makes an instance share the memory for its tags and metadata with the service's adjacent instances in the table,
+    /// if the values are equal. Interning would need a pool of values that must be cleaned up; this approach needs no
+    /// pool.
     fn share_tags_and_meta_with_neighbors(&self, name: &ServiceName, service: &mut Service) {
         let Some(instances) = self.instances.get(name) else { return };
         for neighbor in instances.neighbors_of(&*service).into_iter().flatten() {
@@ -150,7 +152,7 @@ impl State {
         };
     }
 
-    fn index_mesh_instance(&mut self, old: Option<&Service>, new: Option<&Service>) {
+    fn update_mesh_instance_index(&mut self, old: Option<&Service>, new: Option<&Service>) {
         let key =
             |service: &Service| Some((service.mesh_service_name()?, fold_name(&service.node), service.id.clone()));
         if let Some(key) = old.and_then(key) {
@@ -176,8 +178,8 @@ impl State {
         });
     }
 
-    /// Applies `change` to the indexed instance with this ID on a node, or to all instances on the node if the ID is
-    /// empty.
+    /// Applies `change` to the instance `id` on `node` in the per-service index of instances. If `id` is empty, applies
+    /// `change` to all instances on the node.
     fn update_instances(&mut self, node: &str, id: &str, change: impl Fn(&mut HealthInstance)) {
         let update = |service: &Arc<Service>| {
             if let Some(instances) = self.instances.get_mut(&fold_name(&service.name))

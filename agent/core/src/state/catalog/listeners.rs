@@ -49,8 +49,8 @@ impl Service {
         serde_json::from_str::<StoredListeners>(&self.proxy_json).unwrap_or_default().listeners
     }
 
-    /// Adds named ports and a socket path to an instance. Call this only after the last assignment to
-    /// [`Service::proxy_json`], which stores them.
+    /// Adds named ports and a socket path to an instance. They are stored in [`Service::proxy_json`], so call this
+    /// method only after the last assignment to that field.
     pub fn add_listeners(&mut self, listeners: &Listeners) {
         if *listeners == Listeners::default() {
             return;

@@ -48,23 +48,23 @@ impl Listing<'_> {
     }
 
     /// Whether [`Listing::nodes`] includes a node.
-    pub fn lists_node(&self, node: &Node) -> bool {
+    pub fn includes_node(&self, node: &Node) -> bool {
         self.is_node_readable_and_matching(node) && self.filter.matches(&NodeRow { node, datacenter: &self.datacenter })
     }
 
     /// Whether [`Listing::instances`] includes an instance of the service.
-    pub fn lists_instance(&self, node: &Node, service: &Service) -> bool {
+    pub fn includes_instance(&self, node: &Node, service: &Service) -> bool {
         self.matches_instance(node, service, &self.tags)
     }
 
     /// Whether [`Listing::health`] includes an instance of the service.
     pub fn includes_health_instance(&self, instance: &HealthInstance) -> bool {
-        self.matches_health(instance, &self.tags)
+        self.matches_health_instance(instance, &self.tags)
     }
 
     /// Whether [`Listing::service_checks`] or [`Listing::checks_in_state`] includes `check`. Assumes that the check has
     /// the queried service or status.
-    pub fn lists_check(&self, state: &State, check: &Check) -> bool {
+    pub fn includes_check(&self, state: &State, check: &Check) -> bool {
         let has_meta = || state.node(&check.node).value.is_some_and(|node| self.is_node_readable_and_matching(&node));
         self.can_read_check(check) && (self.node_meta.is_empty() || has_meta()) && self.filter.matches(check)
     }
@@ -76,7 +76,11 @@ impl Listing<'_> {
         selected && self.filter.matches(&InstanceRow { node, service, datacenter: &self.datacenter })
     }
 
-    fn matches_health(&self, HealthInstance { node, service, checks }: &HealthInstance, tags: &[String]) -> bool {
+    fn matches_health_instance(
+        &self,
+        HealthInstance { node, service, checks }: &HealthInstance,
+        tags: &[String],
+    ) -> bool {
         let passes = !self.passing || checks.iter().all(|check| check.status == Status::Passing);
         let row = HealthRow { node, service, checks, datacenter: &self.datacenter };
         let selected = self.can_read_service(&service.name)
@@ -88,7 +92,7 @@ impl Listing<'_> {
     /// All nodes. Topic: `Nodes`.
     pub fn nodes(&self, state: &State) -> QueryResult<Vec<Arc<Node>>> {
         let QueryResult { index, mut value } = state.node_list(&BTreeMap::new());
-        value.retain(|node| self.lists_node(node));
+        value.retain(|node| self.includes_node(node));
         self.near.sort_nearest_first(&mut value, |node| &node.name);
         QueryResult { index, value }
     }
@@ -99,8 +103,8 @@ impl Listing<'_> {
         QueryResult { index, value: self.select_instances(value, &self.tags) }
     }
 
-    /// The mesh-capable instances of a service: native ones and proxies, regardless of their tags.
-    /// Topics: [`State::mesh_topics`].
+    /// The mesh-capable instances of a service: native instances and proxies. The tag filter is ignored. Topics:
+    /// [`State::mesh_topics`].
     pub fn mesh_instances(&self, state: &State, service: &str) -> QueryResult<Vec<Instance>> {
         let found = self.readable_mesh_instances(state, service).into_iter();
         let value = found.map(|HealthInstance { node, service, .. }| Instance { node, service }).collect();
@@ -119,35 +123,36 @@ impl Listing<'_> {
         QueryResult { index, value: self.select_health(value, &self.tags) }
     }
 
-    /// The mesh-capable instances of a service, regardless of their tags, with their health.
-    /// Topics: [`State::mesh_topics`].
+    /// The mesh-capable instances of a service, with their health. The tag filter is ignored. Topics:
+    /// [`State::mesh_topics`].
     pub fn mesh_health(&self, state: &State, service: &str) -> QueryResult<Vec<HealthInstance>> {
         let value = self.select_health(self.readable_mesh_instances(state, service), &[]);
         QueryResult { index: state.mesh_index(service), value }
     }
 
-    /// The ingress gateways of a service, with their health. Topics and index: [`State::ingress_topics_and_index`].
+    /// The ingress gateways of a service, with their health. [`State::ingress_topics_and_index`] returns the topics and
+    /// the index for this query.
     pub fn ingress_health(&self, state: &State, service: &str) -> Vec<HealthInstance> {
         let found = if self.can_read_service(service) { state.ingress_instances(service) } else { Vec::new() };
         self.select_health(found, &[])
     }
 
     /// Returns the mesh-capable instances of a service if the token may read that service. Listing a proxy thus
-    /// requires access to its destination.
+    /// requires read access to the proxy's destination service.
     fn readable_mesh_instances(&self, state: &State, service: &str) -> Vec<HealthInstance> {
         if self.can_read_service(service) { state.mesh_instances(service) } else { Vec::new() }
     }
 
     fn select_health(&self, mut found: Vec<HealthInstance>, tags: &[String]) -> Vec<HealthInstance> {
-        found.retain(|instance| self.matches_health(instance, tags));
+        found.retain(|instance| self.matches_health_instance(instance, tags));
         self.near.sort_nearest_first(&mut found, |instance| &instance.node.name);
         found
     }
 
-    /// The checks on a node, regardless of its metadata. Topic: `Node`.
+    /// The checks on a node. The node metadata filter is ignored. Topic: `Node`.
     pub fn node_checks(&self, state: &State, node: &str) -> QueryResult<Vec<Arc<Check>>> {
         let QueryResult { index, value } = state.node_checks(node);
-        // Consul does not accept a node ID here.
+        // Match only by node name, because Consul does not accept a node ID for this query.
         let value = value.into_iter().filter(|check| check.node.eq_ignore_ascii_case(node)).collect();
         QueryResult { index, value: self.visible_checks(value) }
     }
@@ -172,7 +177,7 @@ impl Listing<'_> {
     }
 
     fn select_checks(&self, state: &State, mut found: Vec<Arc<Check>>) -> Vec<Arc<Check>> {
-        found.retain(|check| self.lists_check(state, check));
+        found.retain(|check| self.includes_check(state, check));
         self.near.sort_nearest_first(&mut found, |check| &check.node);
         found
     }
@@ -220,14 +225,14 @@ impl Near {
     }
 
     /// Whether sorting is enabled.
-    pub fn is_sorting(&self) -> bool {
+    pub fn is_enabled(&self) -> bool {
         !self.node.is_empty()
     }
 
     /// Sorts records by distance. Records on the reference node come first, and records on nodes without a coordinate
     /// come last.
     pub fn sort_nearest_first<T>(&self, records: &mut [T], node: impl Fn(&T) -> &str) {
-        if self.is_sorting() {
+        if self.is_enabled() {
             records.sort_by_cached_key(|record| self.distance_sort_key(node(record)));
         }
     }

@@ -11,7 +11,7 @@ use crate::state::tables::{Collection, Index, Service, ServiceName, State};
 use crate::state::write::Write;
 use crate::watch::Topic;
 
-/// The field of a proxy's definition that names its destination service.
+/// The part of a proxy's definition that is decoded here: only the name of the destination service.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 struct Proxy {
@@ -26,8 +26,8 @@ impl Service {
         destination.or_else(|| self.connect_native.then(|| fold_name(&self.name)))
     }
 
-    /// Whether this instance accepts mesh connections for `service`. The instance must be registered under one of
-    /// [`State::mesh_instance_service_names`].
+    /// Whether this instance accepts mesh connections for `service`. Assumes that the instance is registered under one
+    /// of the names from [`State::mesh_instance_service_names`].
     #[must_use]
     pub fn serves_in_mesh(&self, service: &str) -> bool {
         self.kind == TERMINATING_SERVICE_KIND
@@ -43,7 +43,7 @@ impl Service {
 }
 
 impl Topic {
-    /// The topic that signals that an instance started or stopped serving a mesh service.
+    /// The topic that changes when an instance starts or stops serving a mesh service.
     pub const MESH_INSTANCES: Topic = Topic::Table("speakers");
 }
 
@@ -60,7 +60,8 @@ impl State {
     /// Returns the topics to watch for changes to a service's mesh-capable instances.
     #[must_use]
     pub fn mesh_topics(&self, service: &str) -> Vec<Topic> {
-        // The wildcard of a terminating gateway covers a service only while that service is registered.
+        // Also watch the service's own instances, because a terminating gateway's wildcard entry (`*`) matches a
+        // service only while that service is registered.
         let links = [Topic::documents(Collection::ConfigEntry), Topic::ServiceInstances(fold_name(service))];
         self.mesh_instance_service_names(service)
             .into_iter()

@@ -1,9 +1,10 @@
 //! Nodes, services and checks: their rules and queries.
 //!
 //! Node and service names are case-insensitive. A query's index is never zero and advances exactly when the query's
-//! result may have changed. The indexes of [`State::node_services`] and [`State::service_instances`] can also advance
-//! when a check changes. The `queries` module reads the tables; `register` and `deregister` write them through
-//! `indexes`. This file has the iteration and change tracking that those modules share.
+//! result may have changed. As an exception, the indexes of [`State::node_services`] and [`State::service_instances`]
+//! can also advance when a check changes. The `queries` module reads the tables. The `register` and `deregister`
+//! modules write the tables through the `indexes` module. This file contains the iteration and change tracking that all
+//! those modules share.
 
 mod coordinates;
 mod deregister;
@@ -44,11 +45,11 @@ pub const SERF_HEALTH: &str = "serfHealth";
 /// The service ID and service name under which every server is registered.
 pub const SERVER_SERVICE: &str = "consul";
 
-/// The type of a check that follows a session.
+/// The type of a check whose status is derived from a session.
 pub const SESSION_CHECK_TYPE: &str = "session";
 
-/// The check types for which it is known who updates the status: an agent, the servers, the client that registered the
-/// check, or one of Consul's controllers for Kubernetes and ECS.
+/// The known check types. The status of such a check is updated by an agent, by the servers, by the client that
+/// registered the check, or by one of Consul's controllers for Kubernetes and ECS.
 pub const KNOWN_CHECK_TYPES: [&str; 16] = [
     "",
     "alias",
@@ -170,7 +171,8 @@ impl Write<'_> {
         self.touched.insert(Topic::ServiceInstances(name.clone()));
     }
 
-    /// Marks a service's health results as changed, which includes changes to checks. `name` must be case-folded.
+    /// Marks a service's health query results as changed. These results depend on the checks as well as on the
+    /// instances. `name` must be case-folded.
     fn mark_service_health_changed(&mut self, name: &ServiceName) {
         if self.state.instances.contains_key(name) {
             self.state.service_indexes.insert(name.clone(), self.index);

@@ -1,7 +1,7 @@
 //! A table of the records that belong to nodes: service instances or checks.
 //!
-//! Each record contains its own key, so the table stores no second copy of it. Copying a node of the underlying tree
-//! therefore copies no strings.
+//! Each record contains its own key, so the table stores no second copy of the key. As a result, cloning a tree node of
+//! the underlying map copies no strings.
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
@@ -46,7 +46,8 @@ impl NodeRecord for (&str, &str) {
 
 /// A table of records, keyed by case-folded node name and ID. `clone` takes a snapshot and copies no records.
 ///
-/// The record is both the map's key and its value, because [`OrdMap::diff`] detects a replacement only by the value.
+/// Each record serves as both the key and the value of its map entry, because [`OrdMap::diff`] detects a replaced entry
+/// only by comparing values.
 pub struct NodeTable<T>(OrdMap<ByKey<T>, Arc<T>>);
 
 impl<T: NodeRecord> NodeTable<T> {
@@ -75,7 +76,7 @@ impl<T: NodeRecord> NodeTable<T> {
         self.get(key).is_some()
     }
 
-    /// All records, by node and ID.
+    /// Iterates over all records, sorted by node and ID.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<T>> {
         self.0.values()
     }
@@ -85,15 +86,15 @@ impl<T: NodeRecord> NodeTable<T> {
         self.iter()
     }
 
-    /// The records of a node, by ID.
+    /// Iterates over the records of a node, sorted by ID.
     pub fn records_on_node<'a>(&'a self, node: &'a str) -> impl Iterator<Item = &'a Arc<T>> {
         let first: &dyn NodeRecord = &(node, "");
         let records = self.0.range::<_, dyn NodeRecord>((Bound::Included(first), Bound::Unbounded));
         records.map(|(_, record)| record).take_while(move |record| record.key().0.eq_ignore_ascii_case(node))
     }
 
-    /// Iterates in order over the records that differ in `newer`, as `(old, new)` pairs. The cost is proportional to
-    /// the number of changes between the two tables.
+    /// Iterates in order over the records that differ between this table and `newer`, as `(old, new)` pairs. The cost
+    /// is proportional to the number of differences.
     pub fn diff<'a>(&'a self, newer: &'a Self) -> impl Iterator<Item = (Option<&'a Arc<T>>, Option<&'a Arc<T>>)>
     where
         T: Eq,

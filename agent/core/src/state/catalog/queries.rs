@@ -75,8 +75,8 @@ impl State {
         self.indexes.nodes.max(1)
     }
 
-    /// Lists each service name with the tags of its instances, on nodes whose metadata includes `meta`. Topic:
-    /// `Services`.
+    /// Lists each service name with the tags of its instances. Considers only instances on nodes whose metadata
+    /// includes `meta`. Topic: `Services`.
     pub fn service_list(&self, meta: &BTreeMap<String, String>) -> QueryResult<BTreeMap<String, BTreeSet<String>>> {
         let mut value: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
         if meta.is_empty() {
@@ -120,9 +120,9 @@ impl State {
 
     /// Returns a node with its instances, sorted by ID. Topic: `NodeServices`.
     ///
-    /// The result's index is the lower of two upper bounds on its last change: the node's index and
-    /// `State::instances_index`. Both advance when the result changes. The first also advances when a check changes,
-    /// and the second when another node changes.
+    /// The returned index is the lower of the node's index and `State::instances_index`. Both indexes advance when the
+    /// result changes, so neither is lower than the index of the result's last change. Each index also advances for
+    /// unrelated changes: the node's index when a check changes, and `instances_index` when another node changes.
     pub fn node_services(&self, name_or_id: &str) -> QueryResult<Option<(Arc<Node>, Vec<Arc<Service>>)>> {
         let QueryResult { index, value } = self.node(name_or_id);
         let value = value.map(|node| {
@@ -170,7 +170,8 @@ impl State {
     /// Lists the nodes that have this address or tagged address, sorted by name. Scans every node.
     pub fn nodes_by_address(&self, address: IpAddr) -> Vec<Arc<Node>> {
         let has = |node: &&Arc<Node>| {
-            is_address(&node.address, address) || node.tagged_addresses.values().any(|text| is_address(text, address))
+            parses_to_address(&node.address, address)
+                || node.tagged_addresses.values().any(|text| parses_to_address(text, address))
         };
         self.nodes.values().filter(has).cloned().collect()
     }
@@ -181,11 +182,15 @@ impl State {
             let node = self.nodes.get(&fold_name(&service.node))?.clone();
             Some(Instance { node, service: service.clone() })
         };
-        self.services.values().filter(|service| is_address(&service.address, address)).filter_map(with_node).collect()
+        self.services
+            .values()
+            .filter(|service| parses_to_address(&service.address, address))
+            .filter_map(with_node)
+            .collect()
     }
 
-    /// Returns the index for queries about one node. For a lookup by ID, the index is at least that of the last removal
-    /// of any node name or ID, so that it never decreases.
+    /// Returns the index for queries about one node. For a lookup by ID, the result is at least the index at which any
+    /// node name or node ID was last removed. Without this lower bound, the result could decrease.
     fn node_index(&self, name_or_id: &str) -> Index {
         let folded = fold_name(name_or_id);
         let index = match self.node_indexes.get(&folded) {
@@ -224,6 +229,6 @@ pub fn has_all_tags(service: &Service, tags: &[String]) -> bool {
     tags.iter().all(|wanted| service.tags.iter().any(|tag| tag.eq_ignore_ascii_case(wanted)))
 }
 
-fn is_address(text: &str, address: IpAddr) -> bool {
+fn parses_to_address(text: &str, address: IpAddr) -> bool {
     text.parse::<IpAddr>().is_ok_and(|parsed| parsed == address)
 }

@@ -145,7 +145,7 @@ pub struct CheckDefinition {
     pub header: BTreeMap<String, Vec<String>>,
     /// Request method.
     pub method: String,
-    /// Request body. A session check keeps its [`Check::session_name`] here.
+    /// The request body. A session check uses this field to store its [`Check::session_name`].
     pub body: String,
     /// `host:port`, empty unless a TCP check.
     pub tcp: String,

@@ -23,8 +23,8 @@ impl Write<'_> {
 
     /// Whether a registration is certain to succeed. Such a registration needs no draft copy of the state for rollback.
     ///
-    /// Drafts are costly: a draft shares its tables with the state, so each write copies the affected parts of a table.
-    /// The copy is made even if an earlier command of the same batch has already copied those parts.
+    /// A draft is costly, because it shares its tables with the state. Each write to the draft therefore copies the
+    /// affected parts of a table, even if an earlier command of the same batch has already copied those parts.
     fn is_registration_infallible(&self, register: &Register) -> bool {
         let Register { node, skip_node_update: _, service, checks } = register;
         let name = fold_name(&node.name);
@@ -53,18 +53,18 @@ impl Write<'_> {
     fn register(&mut self, register: &Register) -> Result<(), Refusal> {
         let name = &register.node.name;
         if !register.skip_node_update || !self.state.nodes.contains_key(&fold_name(name)) {
-            self.node_put(&register.node).map_err(|refusal| wrap_refusal("node", &refusal))?;
+            self.put_node(&register.node).map_err(|refusal| wrap_refusal("node", &refusal))?;
         }
         if let Some(service) = &register.service {
             let service = Service { node: name.clone(), ..service.clone() };
-            self.service_put(&service).map_err(|refusal| wrap_refusal("service", &refusal))?;
+            self.put_service(&service).map_err(|refusal| wrap_refusal("service", &refusal))?;
         }
         for check in &register.checks {
             if !check.node.is_empty() && fold_name(&check.node) != fold_name(name) {
                 return Err(Refusal::Other(format!("check node {:?} does not match node {name:?}", check.node)));
             }
             let check = Check { node: name.clone(), ..check.clone() };
-            self.check_put(&check).map_err(|refusal| match refusal {
+            self.put_check(&check).map_err(|refusal| match refusal {
                 Refusal::MissingService => {
                     Refusal::Other(format!("failed inserting check: Missing service registration on node {name:?}"))
                 }
@@ -76,17 +76,18 @@ impl Write<'_> {
 
     /// Adds or updates a node record.
     ///
-    /// A node is identified by its ID. Registering the same ID under another name is a rename, which removes the old
-    /// name's services, checks and sessions. Another ID can never take over the name of a live node.
-    pub fn node_put(&mut self, node: &Node) -> Result<(), Refusal> {
+    /// A node is identified by its ID. Registering the same ID under another name renames the node, and removes the
+    /// services, checks and sessions that were registered under the old name. If a live node has an ID, no node with a
+    /// different ID can take its name. A rename also fails if the new name belongs to a live node without an ID.
+    pub fn put_node(&mut self, node: &Node) -> Result<(), Refusal> {
         let name = fold_name(&node.name);
         let mut create_index = None;
         if let Some(old_name) = self.previous_node_name(node) {
-            self.reject_if_name_is_live(node, &format!("{:?} ({})", node.id, node.address), true)?;
+            self.reject_if_live_node_has_name(node, &format!("{:?} ({})", node.id, node.address), true)?;
             create_index = self.state.nodes.get(&old_name).map(|old| old.create_index);
-            self.node_remove(&old_name);
+            self.remove_node(&old_name);
         } else if !node.id.is_empty() && !self.state.node_ids.contains_key(&fold_name(&node.id)) {
-            self.reject_if_name_is_live(node, &format!("{:?}", node.id), false)?;
+            self.reject_if_live_node_has_name(node, &format!("{:?}", node.id), false)?;
         }
         let existing = self.state.nodes.get(&name).cloned();
         create_index = create_index.or(existing.as_ref().map(|existing| existing.create_index));
@@ -98,11 +99,11 @@ impl Write<'_> {
             }
         }
         record.modify_index = self.index;
-        self.node_store(name, record, existing.as_deref());
+        self.store_validated_node(name, record, existing.as_deref());
         Ok(())
     }
 
-    fn node_store(&mut self, name: NodeName, record: Node, existing: Option<&Node>) {
+    fn store_validated_node(&mut self, name: NodeName, record: Node, existing: Option<&Node>) {
         if let Some(existing) = existing {
             if fold_name(&existing.id) != fold_name(&record.id) && !existing.id.is_empty() {
                 self.mark_node_gone(existing);
@@ -124,7 +125,7 @@ impl Write<'_> {
     }
 
     /// Fails if the name belongs to a live node, meaning a node with a non-critical `serfHealth` check.
-    fn reject_if_name_is_live(&self, node: &Node, who: &str, even_without_id: bool) -> Result<(), Refusal> {
+    fn reject_if_live_node_has_name(&self, node: &Node, who: &str, even_without_id: bool) -> Result<(), Refusal> {
         let name = fold_name(&node.name);
         let Some(holder) = self.state.nodes.get(&name) else { return Ok(()) };
         let alive = self
@@ -142,7 +143,7 @@ impl Write<'_> {
     }
 
     /// Adds or updates an instance, and copies its name and tags to its checks.
-    pub fn service_put(&mut self, service: &Service) -> Result<(), Refusal> {
+    pub fn put_service(&mut self, service: &Service) -> Result<(), Refusal> {
         let node = fold_name(&service.node);
         if !self.state.nodes.contains_key(&node) {
             return Err(Refusal::MissingNode);
@@ -163,11 +164,11 @@ impl Write<'_> {
             }
         }
         record.modify_index = self.index;
-        self.service_store(&node, record, existing.as_deref());
+        self.store_validated_service(&node, record, existing.as_deref());
         Ok(())
     }
 
-    fn service_store(&mut self, node: &NodeName, record: Service, existing: Option<&Service>) {
+    fn store_validated_service(&mut self, node: &NodeName, record: Service, existing: Option<&Service>) {
         let name = fold_name(&record.name);
         let record = self.state.store_service(Arc::new(record));
         let relabelled = existing.is_none_or(|old| old.name != record.name || old.tags != record.tags);
@@ -201,7 +202,7 @@ impl Write<'_> {
     }
 
     /// Adds or updates a check. A critical check invalidates the sessions bound to it.
-    pub fn check_put(&mut self, check: &Check) -> Result<(), Refusal> {
+    pub fn put_check(&mut self, check: &Check) -> Result<(), Refusal> {
         let node = fold_name(&check.node);
         if !self.state.nodes.contains_key(&node) {
             return Err(Refusal::MissingNode);
@@ -214,17 +215,18 @@ impl Write<'_> {
             return Err(Refusal::Other("failed inserting check: object missing primary index".to_string()));
         }
         self.copy_service_fields(&node, &mut record)?;
-        self.fail_check_without_session(&node, &mut record);
+        self.fail_if_session_missing(&node, &mut record);
         let (id, status) = (record.id.clone(), record.status);
-        self.check_store(&node, record);
+        self.store_validated_check(&node, record);
         if status == Status::Critical {
             self.end_sessions_of_check(&node, &id);
         }
         Ok(())
     }
 
-    /// Stores a valid check, unless it is unchanged. Ends no sessions. `node` must be case-folded.
-    pub(in crate::state) fn check_store(&mut self, node: &NodeName, mut record: Check) {
+    /// Stores a check that has already been validated. Does nothing if the check is unchanged. This method never
+    /// invalidates sessions. `node` must be case-folded.
+    pub(in crate::state) fn store_validated_check(&mut self, node: &NodeName, mut record: Check) {
         let existing = self.state.checks.find(node, &record.id).cloned();
         if let Some(existing) = &existing {
             record.create_index = existing.create_index;

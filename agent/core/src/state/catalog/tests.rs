@@ -46,7 +46,7 @@ fn repeating_a_registration_changes_nothing() {
 }
 
 #[test]
-fn an_update_keeps_the_nodes_create_index() {
+fn updating_a_node_keeps_its_create_index() {
     let mut trial = two_node_catalog();
     trial.register_successfully(registration(Node { address: "10.0.0.9".into(), ..node("N1") }, None, vec![]));
     let found = trial.state.node("n1").value.unwrap();
@@ -54,7 +54,7 @@ fn an_update_keeps_the_nodes_create_index() {
 }
 
 #[test]
-fn skip_node_update_keeps_an_existing_node_but_adds_a_missing_one() {
+fn registering_with_skip_node_update_keeps_an_existing_node_but_adds_a_missing_node() {
     let mut trial = two_node_catalog();
     for name in ["n1", "n3"] {
         trial.register_successfully(Register {
@@ -95,7 +95,7 @@ fn nodes_with_ids() -> StateHarness {
 }
 
 #[test]
-fn a_node_with_another_id_cannot_take_the_name_of_a_live_node() {
+fn registration_fails_when_a_different_live_node_holds_the_name() {
     let reserved = "reserved by node aaaaaaaa-0000-0000-0000-000000000000 with name alive (10.0.0.1)";
     let cases = [
         ("alive", 'c', format!("ID: \"{}\": Node name alive is {reserved}", uuid_from_letter('c'))),
@@ -116,7 +116,7 @@ fn a_node_with_another_id_cannot_take_the_name_of_a_live_node() {
 }
 
 #[test]
-fn the_name_of_a_dead_node_or_of_a_node_without_an_id_can_be_taken_over() {
+fn a_node_name_can_be_reused_if_the_previous_owner_is_dead_or_has_no_id() {
     for (name, letter) in [("dead", 'c'), ("plain", 'c'), ("ALIVE", 'a')] {
         let mut trial = nodes_with_ids();
         trial.register_successfully(registration(node_with_id(name, letter), None, vec![]));
@@ -138,7 +138,7 @@ fn renaming_a_node_removes_the_records_under_its_old_name() {
 }
 
 #[test]
-fn a_service_check_carries_its_services_name_and_tags() {
+fn a_service_check_has_the_name_and_tags_of_its_service() {
     let mut trial = two_node_catalog();
     let wc = |trial: &StateHarness| trial.state.checks.find("n1", "wc").unwrap().clone();
     assert_eq!(
@@ -173,7 +173,7 @@ fn deregistration_cascades_to_dependent_records() {
 }
 
 #[test]
-fn health_lists_node_checks_before_service_checks() {
+fn a_health_query_returns_node_checks_before_service_checks() {
     let mut trial = two_node_catalog();
     trial.register_successfully(registration(
         node("n1"),
@@ -230,7 +230,7 @@ fn a_query_index_advances_only_when_its_result_may_change() {
 }
 
 #[test]
-fn check_changes_do_not_wake_a_node_services_query() {
+fn a_node_services_query_is_not_woken_when_a_check_changes() {
     let mut trial = two_node_catalog();
     let checked = |status| registration(node("n1"), None, vec![check("serfHealth", "", status)]);
     trial.register_successfully(checked(Critical));

@@ -21,7 +21,7 @@ fn put(document: Document, cas: Option<Index>) -> DocumentOp {
     DocumentOp::Put { document: Box::new(document), cas }
 }
 
-fn delete(id: &str, cas: Option<Index>) -> DocumentOp {
+fn delete_op(id: &str, cas: Option<Index>) -> DocumentOp {
     DocumentOp::Delete { collection: SETTING, id: id.to_string(), cas }
 }
 
@@ -63,12 +63,12 @@ fn operations_are_applied_atomically() {
     let first = [expect_index_op("a", 0), put(document("a", &[], "1"), Some(0)), put(document("b", &[], "1"), None)];
     assert_eq!(trial.run_document_ops(&first), Reply::Bool(true));
     assert_eq!(trial.run_document_ops(&first), Reply::Bool(false));
-    for condition in [expect_index_op("b", 9), delete("b", Some(9)), put(document("b", &[], "3"), Some(9))] {
+    for condition in [expect_index_op("b", 9), delete_op("b", Some(9)), put(document("b", &[], "3"), Some(9))] {
         assert_eq!(trial.run_document_ops(&[put(document("a", &[], "2"), None), condition]), Reply::Bool(false));
         assert_eq!(trial.body_and_indexes("a"), Some(("1".to_string(), 10, 10)));
     }
     assert_eq!(
-        trial.run_document_ops(&[delete("a", Some(10)), delete("c", None), expect_index_op("a", 0)]),
+        trial.run_document_ops(&[delete_op("a", Some(10)), delete_op("c", None), expect_index_op("a", 0)]),
         Reply::Bool(true)
     );
     assert_eq!(trial.body_and_indexes("a"), None);
@@ -92,7 +92,7 @@ fn two_documents_cannot_have_the_same_name() {
     // A name can move to another document, and is freed when its document is deleted.
     trial.run_document_ops(&[put(document("a", &["y"], "1"), None), put(document("b", &["x"], "1"), None)]);
     assert_eq!((found(&trial, "x"), found(&trial, "y")), (Some("b".to_string()), Some("a".to_string())));
-    trial.run_document_ops(&[delete("b", None), put(document("c", &["x"], "1"), None)]);
+    trial.run_document_ops(&[delete_op("b", None), put(document("c", &["x"], "1"), None)]);
     assert_eq!(found(&trial, "x"), Some("c".to_string()));
 }
 
@@ -106,7 +106,7 @@ fn commands_that_exceed_a_limit_are_rejected() {
         vec![put(document("a", &[&long], "1"), None)],
         vec![put(document("a", &many, "1"), None)],
         vec![put(document("a", &[], &half), None), put(document("b", &[], &half), None)],
-        vec![delete("a", None); OPS_MAX + 1],
+        vec![delete_op("a", None); OPS_MAX + 1],
         vec![expect_index_op(&long, 0)],
     ];
     for ops in too_large {
@@ -163,7 +163,7 @@ fn run_document_queries(state: &State) -> Vec<Query> {
 
 proptest! {
     #[test]
-    fn blocking_queries_miss_no_change_of_a_document(
+    fn every_document_change_is_visible_to_blocking_queries(
         commands in prop::collection::vec(prop_oneof![6 => any_document_command(), 1 => properties::command()], 1..40),
     ) {
         check_no_change_is_missed(commands, run_document_queries)?;

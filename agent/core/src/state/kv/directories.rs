@@ -1,4 +1,4 @@
-//! The last change under each directory, so that the index of a listing does not require visiting every key.
+//! Tracks the last change under each directory, so that a listing can compute its index without visiting every key.
 //!
 //! A directory is a key prefix that ends in `/`. Only short, shallow directories are tracked, which bounds the cost of
 //! a write. Other prefixes are scanned.
@@ -15,8 +15,9 @@ const DEPTH_MAX: usize = 3;
 /// The maximum length of a tracked directory, in bytes.
 const NAME_BYTES_MAX: usize = 256;
 
-/// The index of the last change to a key or tombstone under each tracked directory. A prefix query never returns less
-/// than the index of the last reaped tombstone, so only directories with a newer change need an entry.
+/// The index of the last change to a key or tombstone under each tracked directory. A directory needs an entry only if
+/// its last change is newer than the last reaped tombstone, because a prefix query never returns an index below that
+/// tombstone's index.
 pub type Directories = OrdMap<Arc<str>, Index>;
 
 /// The tracked directories that contain a key.

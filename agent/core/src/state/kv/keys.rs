@@ -88,8 +88,9 @@ impl Keys {
     /// Iterates over the keys under `prefix`, sorted and deduplicated, each truncated after the first `separator` that
     /// follows the prefix. An empty separator disables truncation.
     ///
-    /// A key that is not `visible` yields `None`, so that every step does a bounded amount of work. The first visible
-    /// key of a directory yields the directory, and the rest of the directory is skipped.
+    /// For a key that is not `visible`, the iterator yields a `None` item, so that each call to `next` does a bounded
+    /// amount of work. For the first visible key of a directory, the iterator yields the directory name and then skips
+    /// the rest of the directory.
     pub fn names_under<'a>(
         &'a self,
         prefix: &'a str,
@@ -171,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn a_listing_visits_one_key_per_directory() {
+    fn listing_with_a_separator_visits_only_one_key_per_directory() {
         let mut keys = Keys::default();
         (0..5000).for_each(|number| keys.insert(entry(&format!("top/{}/{number}", number % 10), 1)));
         let visited = Cell::new(0);
@@ -184,7 +185,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn key_listings_and_prefix_indexes_match_the_results_of_a_full_scan(
+        fn listed_keys_and_the_index_of_a_prefix_are_the_same_as_in_a_full_scan(
             written in prop::collection::btree_map("[a/0\u{d7ff}\u{10ffff}]{1,6}", 1..500u64, 0..200),
             prefix in "a?/{0,4}",
             separator in "[a/\u{d7ff}\u{10ffff}]{0,2}",

@@ -18,7 +18,8 @@ pub struct KvEntry {
     pub flags: u64,
     /// The session that holds the lock; empty if the key is not locked.
     pub session: SessionId,
-    /// The number of lock acquisitions since the last write without a lock, as in Consul.
+    /// The number of times that the lock has been acquired. As in Consul, a write that is not a lock operation resets
+    /// this number.
     pub lock_index: u64,
     /// The Raft index at which the key was created.
     pub create_index: Index,

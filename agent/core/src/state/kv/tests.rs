@@ -48,7 +48,7 @@ fn changing_only_the_flags_advances_the_modify_index() {
 }
 
 #[test]
-fn cas_writes_only_if_the_index_matches() {
+fn a_cas_write_succeeds_only_if_the_index_matches() {
     let cases = [
         ("absent", 0, true),
         ("absent", 9, false),
@@ -67,7 +67,7 @@ fn cas_writes_only_if_the_index_matches() {
 }
 
 #[test]
-fn delete_cas_deletes_only_if_the_index_matches() {
+fn a_cas_delete_removes_the_key_only_if_the_index_matches() {
     for (key, index, expected) in [("absent", 5, true), ("present", 5, false), ("present", 10, true)] {
         let mut trial = StateHarness::new();
         trial.set("present", "1");
@@ -94,7 +94,7 @@ fn deleting_a_missing_key_changes_nothing() {
 }
 
 #[test]
-fn a_prefix_index_advances_only_with_keys_under_the_prefix() {
+fn a_prefix_index_advances_only_when_a_key_under_the_prefix_changes() {
     let mut trial = StateHarness::new();
     trial.set("p/1", "1");
     trial.set("p/2", "1");
@@ -148,7 +148,7 @@ fn a_query_index_does_not_decrease_when_tombstones_are_reaped() {
 }
 
 #[test]
-fn the_lock_index_counts_acquisitions_but_not_writes_by_the_holder() {
+fn the_lock_index_increases_on_each_acquisition_but_not_when_the_holder_writes() {
     let mut trial = state_with_sessions();
     assert_eq!(trial.lock("l", "s1"), Reply::Bool(true));
     trial.apply_kv_op(KvOp::Lock { write: kv_write("l", "new value"), session: "s1".to_string() });
@@ -225,7 +225,7 @@ fn setting_the_clock_back_does_not_extend_a_lock_delay() {
 }
 
 #[test]
-fn reaping_removes_expired_lock_delays() {
+fn reaping_tombstones_also_removes_expired_lock_delays() {
     let mut trial = state_with_sessions();
     trial.lock("l", "s1");
     trial.destroy_session("s1");

@@ -56,7 +56,7 @@ fn run_plugin_queries(state: &State) -> Vec<Query> {
 
 proptest! {
     #[test]
-    fn blocking_queries_miss_no_change_of_a_plugin(
+    fn every_plugin_change_is_visible_to_blocking_queries(
         commands in prop::collection::vec(prop_oneof![4 => plugin_command(), 1 => properties::command()], 1..40),
     ) {
         check_no_change_is_missed(commands, run_plugin_queries)?;

@@ -11,7 +11,7 @@ fn plugin_file_bytes(letter: u8, size: u64) -> Vec<u8> {
     bytes
 }
 
-fn chunk(digest: Digest, size: u64, offset: u64, bytes: &[u8]) -> Command {
+fn chunk_command(digest: Digest, size: u64, offset: u64, bytes: &[u8]) -> Command {
     Command::PluginChunk { digest, size, offset, bytes: bytes.into() }
 }
 
@@ -22,11 +22,11 @@ fn version(digest: Digest) -> PluginVersion {
 
 impl StateHarness {
     /// Uploads chunks, starting at chunk `from`, until a chunk is rejected. Returns the last reply.
-    fn upload_from(&mut self, bytes: &[u8], from: usize) -> Reply {
+    fn upload_starting_at_chunk(&mut self, bytes: &[u8], from: usize) -> Reply {
         let (digest, size) = (Digest::of(bytes), bytes.len() as u64);
         let chunk_bytes = usize::try_from(CHUNK_BYTES).unwrap();
         for (at, piece) in bytes.chunks(chunk_bytes).enumerate().skip(from) {
-            let reply = self.apply(chunk(digest, size, at as u64 * CHUNK_BYTES, piece));
+            let reply = self.apply(chunk_command(digest, size, at as u64 * CHUNK_BYTES, piece));
             if reply != Reply::Done {
                 return reply;
             }
@@ -35,7 +35,7 @@ impl StateHarness {
     }
 
     fn upload(&mut self, bytes: &[u8]) -> Reply {
-        self.upload_from(bytes, 0)
+        self.upload_starting_at_chunk(bytes, 0)
     }
 
     fn publish_as(&mut self, name: &str, digest: Digest) -> Reply {
@@ -78,16 +78,16 @@ fn chunks_must_arrive_in_order_and_duplicates_are_ignored() {
     let piece = |at: usize| &bytes[at..bytes.len().min(at + CHUNK_BYTES as usize)];
     let second = CHUNK_BYTES as usize;
 
-    let early = trial.apply(chunk(digest, size, CHUNK_BYTES, piece(second)));
+    let early = trial.apply(chunk_command(digest, size, CHUNK_BYTES, piece(second)));
     assert_eq!(early, Reply::Refused(Refusal::PluginIncomplete { have: 0 }));
-    assert_eq!(trial.apply(chunk(digest, size, 0, piece(0))), Reply::Done);
-    assert_eq!(trial.apply(chunk(digest, size, 0, piece(0))), Reply::Done);
-    let late = trial.apply(chunk(digest, size, 2 * CHUNK_BYTES, piece(2 * second)));
+    assert_eq!(trial.apply(chunk_command(digest, size, 0, piece(0))), Reply::Done);
+    assert_eq!(trial.apply(chunk_command(digest, size, 0, piece(0))), Reply::Done);
+    let late = trial.apply(chunk_command(digest, size, 2 * CHUNK_BYTES, piece(2 * second)));
     assert_eq!(late, Reply::Refused(Refusal::PluginIncomplete { have: CHUNK_BYTES }));
-    let short = refusal_message(trial.apply(chunk(digest, size, CHUNK_BYTES, b"short")));
+    let short = refusal_message(trial.apply(chunk_command(digest, size, CHUNK_BYTES, b"short")));
     assert_eq!(short, "the chunk at offset 262144 of a 524293-byte file must have 262144 bytes, not 5");
     assert_eq!(trial.publish_as("p", digest), Reply::Refused(Refusal::PluginIncomplete { have: CHUNK_BYTES }));
-    assert_eq!(trial.upload_from(&bytes, 1), Reply::Done);
+    assert_eq!(trial.upload_starting_at_chunk(&bytes, 1), Reply::Done);
 
     let kept = &trial.state.plugin_files[&digest];
     assert_eq!((kept.chunks.len(), kept.is_complete()), (3, true));
@@ -99,14 +99,14 @@ fn chunks_must_arrive_in_order_and_duplicates_are_ignored() {
 fn an_upload_with_the_wrong_digest_is_discarded() {
     let mut trial = StateHarness::new();
     let digest = Digest::of(b"good");
-    let reply = trial.apply(chunk(digest, 3, 0, b"bad"));
+    let reply = trial.apply(chunk_command(digest, 3, 0, b"bad"));
     let expected = format!(
         "the uploaded file has digest {} instead of {digest} and was discarded: upload it again",
         Digest::of(b"bad")
     );
     assert_eq!(refusal_message(reply), expected);
     assert!(!trial.has_plugin_file(digest));
-    assert_eq!(trial.apply(chunk(digest, 4, 0, b"good")), Reply::Done);
+    assert_eq!(trial.apply(chunk_command(digest, 4, 0, b"good")), Reply::Done);
 }
 
 #[test]
@@ -118,7 +118,7 @@ fn empty_and_oversized_plugin_files_are_rejected() {
         (FILE_BYTES_MAX + 1, "the file has 16777217 bytes; the limit for a plugin is 16777216"),
         (u64::MAX, "the file has 18446744073709551615 bytes; the limit for a plugin is 16777216"),
     ] {
-        assert_eq!(refusal_message(trial.apply(chunk(Digest::of(b"x"), size, 0, &first))), expected);
+        assert_eq!(refusal_message(trial.apply(chunk_command(Digest::of(b"x"), size, 0, &first))), expected);
     }
     assert_eq!(trial.upload(&plugin_file_bytes(b'a', FILE_BYTES_MAX)), Reply::Done);
 }
@@ -164,7 +164,7 @@ fn a_full_store_evicts_unpublished_uploads_first_and_never_evicts_files_in_use()
 }
 
 #[test]
-fn the_kv_key_of_a_plugin_selects_which_published_version_is_used() {
+fn the_selected_version_of_a_plugin_is_stored_in_a_kv_key() {
     let mut trial = StateHarness::new();
     let one = trial.push("p", b"one");
     let two = trial.push("p", b"two");
@@ -206,7 +206,7 @@ fn republishing_a_version_selects_it_without_adding_a_duplicate() {
 }
 
 #[test]
-fn check_and_set_compares_the_modify_index() {
+fn publishing_with_cas_succeeds_only_if_the_modify_index_matches() {
     let mut trial = StateHarness::new();
     let digest = trial.push("p", b"one");
     let index = trial.state.plugins["p"].modify_index;
@@ -265,7 +265,7 @@ fn files_and_partial_uploads_survive_a_snapshot_round_trip() {
     let mut trial = StateHarness::new();
     trial.push("p", &plugin_file_bytes(b'a', CHUNK_BYTES + 1));
     let upload = plugin_file_bytes(b'b', 3 * CHUNK_BYTES);
-    trial.apply(chunk(Digest::of(&upload), upload.len() as u64, 0, &upload[..CHUNK_BYTES as usize]));
+    trial.apply(chunk_command(Digest::of(&upload), upload.len() as u64, 0, &upload[..CHUNK_BYTES as usize]));
     trial.push("q", b"small");
     trial.apply(Command::PluginRemove { name: "q".to_string() });
 

@@ -2,9 +2,10 @@
 //! requires a new command or a new feature level.
 //!
 //! A cluster's membership consists of the built-in CA, federated datacenters, sites with their policies, peers,
-//! invitations and revocations. A cluster that restores its own backup keeps its running membership, which is newer. A
-//! replacement cluster adopts the backup's membership in addition to its own, and the replacement's CA becomes a former
-//! CA that stays trusted. A restore never undoes a CA rotation that the cluster knows of.
+//! invitations and revocations. When a cluster restores its own backup, it keeps its current membership, which is newer
+//! than the backup's. When a new cluster restores the backup of a lost cluster, it adopts the backup's membership in
+//! addition to its own. The backup's CA then replaces the new cluster's CA, which stays trusted as a former CA. A
+//! restore never undoes a CA rotation that the cluster knows of.
 
 use std::sync::Arc;
 
@@ -18,14 +19,14 @@ use crate::ca::enrollment::{AgentCa, SIGNING_CA_DOCUMENT_ID};
 use crate::ca::rotation::FORMER_CA_ID_PREFIX;
 use crate::digest::Digest;
 use crate::fleet::numbering::{RestoreFacts, reservation_document};
-use crate::fleet::rollout::hold::hold_documents;
+use crate::fleet::rollout::hold::documents_for_restore_hold;
 use crate::level::SAFE_ROLLOUTS;
 use crate::state::tables::{Collection, Document, Index, PluginIndexes, State, UnixMs};
 
 const MEMBERSHIP_COLLECTIONS: [Collection; 4] =
     [Collection::Authority, Collection::Invitation, Collection::Revocation, Collection::Site];
 
-const ACLS: [Collection; 5] =
+const ACL_COLLECTIONS: [Collection; 5] =
     [Collection::AclToken, Collection::AclPolicy, Collection::AclRole, Collection::AuthMethod, Collection::BindingRule];
 
 /// The setting that holds the [`MembershipAdoption`].
@@ -57,9 +58,12 @@ pub(super) fn merge(saved: &mut State, live: &State, id: u128, saved_index: Inde
     for id in [UPGRADE_SETTING_ID, MEMBERSHIP_ADOPTION_SETTING_ID] {
         saved.documents.remove(&(Collection::Setting, id.to_owned()));
     }
-    let superseded = superseded_adoption(saved, live, &next);
-    let fleet =
-        fleet_documents(saved, live, RestoreFacts { is_foreign: superseded.is_some(), now_ms, random: id as u64 });
+    let superseded = decide_membership_adoption(saved, live, &next);
+    let fleet = fleet_safeguard_documents(
+        saved,
+        live,
+        RestoreFacts { is_foreign: superseded.is_some(), now_ms, random: id as u64 },
+    );
     copy_documents(saved, documents_in_collections(live, &[Collection::Setting]));
     copy_documents(saved, fleet);
     match superseded {
@@ -70,17 +74,20 @@ pub(super) fn merge(saved: &mut State, live: &State, id: u128, saved_index: Inde
     if live.plugin_indexes != PluginIndexes::default() {
         saved.plugin_indexes = PluginIndexes { changed: index, extinction: index };
     }
-    // An earlier agent version may have saved the backup during another restore. Discard that unfinished restore.
+    // An earlier agent version may have saved this backup while another restore was in progress. Discard that
+    // unfinished restore.
     saved.restoring = None;
 }
 
-/// Returns the documents that keep a restored hub from changing its sites, and from reusing numbers. Below
-/// [`SAFE_ROLLOUTS`] there are none, because a server of version 0.7 may apply the same command.
-fn fleet_documents(saved: &State, live: &State, facts: RestoreFacts) -> Vec<Arc<Document>> {
+/// Returns the documents that prevent a restored hub from sending changes to its sites, and from reusing revision IDs
+/// and rollout IDs. Returns no documents if the feature level is below [`SAFE_ROLLOUTS`], because a version 0.7 server
+/// may apply the same command and must reach the same state.
+fn fleet_safeguard_documents(saved: &State, live: &State, facts: RestoreFacts) -> Vec<Arc<Document>> {
     if live.level() < SAFE_ROLLOUTS {
         return Vec::new();
     }
-    let documents = hold_documents(saved, facts.now_ms).into_iter().chain(reservation_document(saved, live, facts));
+    let documents =
+        documents_for_restore_hold(saved, facts.now_ms).into_iter().chain(reservation_document(saved, live, facts));
     documents
         .map(|document| Arc::new(Document { create_index: saved.index, modify_index: saved.index, ..document }))
         .collect()
@@ -96,7 +103,7 @@ fn merge_acls(saved: &mut State, live: &State) {
         // Drop the backup's anonymous token, because any caller could grant it permissions while ACLs were not
         // enforced.
         saved.documents.remove(&(Collection::AclToken, ANONYMOUS_ID.to_owned()));
-        copy_documents(saved, documents_in_collections(live, &ACLS));
+        copy_documents(saved, documents_in_collections(live, &ACL_COLLECTIONS));
     }
 }
 
@@ -108,12 +115,13 @@ fn merge_alerts(saved: &mut State, live: &State) {
     copy_documents(saved, merged);
 }
 
-/// Decides whether the cluster adopts the backup's membership. Returns `None` if the running membership stays.
-/// Otherwise returns the index of the earlier adoption that `next` supersedes, or zero if there is none.
-fn superseded_adoption(saved: &State, live: &State, next: &MembershipAdoption) -> Option<Index> {
-    let is_known = |ca: &AgentCa| live.has_had_ca(&ca.certificate);
+/// Decides whether the cluster adopts the backup's membership. Returns `None` if the cluster only keeps its current
+/// membership. Otherwise `next` describes the new adoption, and the result is the Raft index of the earlier adoption
+/// that `next` supersedes, or zero if `next` supersedes none.
+fn decide_membership_adoption(saved: &State, live: &State, next: &MembershipAdoption) -> Option<Index> {
+    let is_known = |ca: &AgentCa| live.is_current_or_past_ca(&ca.certificate);
     let is_new = [Collection::Authority, Collection::Site].iter().all(|of| live.documents_change_index(*of) == 0);
-    if has_rotated_since(saved, live) {
+    if backup_has_newer_ca(saved, live) {
         return Some(last_adoption(live).map_or(0, |(_, adopted_at)| adopted_at));
     }
     if is_new || saved.agent_ca().is_some_and(|ca| !is_known(&ca)) {
@@ -125,9 +133,11 @@ fn superseded_adoption(saved: &State, live: &State, next: &MembershipAdoption) -
 }
 
 /// Whether the backup was saved after a rotation that replaced the running CA.
-fn has_rotated_since(saved: &State, live: &State) -> bool {
+fn backup_has_newer_ca(saved: &State, live: &State) -> bool {
     let (Some(backed_up), Some(running)) = (saved.agent_ca(), live.agent_ca()) else { return false };
-    live.level() >= SAFE_ROLLOUTS && saved.has_had_ca(&running.certificate) && !live.has_had_ca(&backed_up.certificate)
+    live.level() >= SAFE_ROLLOUTS
+        && saved.is_current_or_past_ca(&running.certificate)
+        && !live.is_current_or_past_ca(&backed_up.certificate)
 }
 
 fn keep_membership(saved: &mut State, live: &State) {
@@ -137,13 +147,15 @@ fn keep_membership(saved: &mut State, live: &State) {
     copy_documents(saved, documents_in_collections(live, &MEMBERSHIP_COLLECTIONS));
 }
 
-/// Adds the running membership to the backup's membership, and records the adoption. Running records with the index
-/// `superseded` came from an earlier backup that this one replaces. Those records are dropped, except for CAs.
+/// Adds the membership of the running state `live` to the membership of the backup `saved`, and records the adoption.
+/// If a record in `live` has the modify index `superseded`, it came from an earlier backup that `saved` replaces. Such
+/// records are dropped, except for CAs.
 fn adopt_membership(saved: &mut State, live: &State, superseded: Index, adoption: &MembershipAdoption) {
-    let is_backup_newer = has_rotated_since(saved, live);
+    let is_backup_newer = backup_has_newer_ca(saved, live);
     for document in documents_in_collections(live, &MEMBERSHIP_COLLECTIONS) {
-        // The running record might trust a CA or a key that the backup has withdrawn. After an adoption, only the
-        // records that came from the earlier backup are outdated.
+        // If the backup has a newer CA, prefer the backup's version of a record, because the running version might
+        // trust a CA or a key that the backup has withdrawn. If this cluster has already adopted an earlier backup,
+        // only the signing CA and the records from that earlier backup count as outdated.
         let is_ca = document.collection == Collection::Authority && document.id == SIGNING_CA_DOCUMENT_ID;
         let is_inherited = is_ca || superseded == 0 || document.modify_index == superseded;
         let is_outdated = is_inherited && saved.document(document.collection, &document.id).value.is_some();

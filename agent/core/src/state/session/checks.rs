@@ -1,6 +1,7 @@
 //! Checks of type `session`, which pass while their node has a session with a given name.
 //!
-//! Servers of version 0.7 do not know these rules, so they apply only from [`SAFE_ROLLOUTS`] on.
+//! These rules apply only at the feature level [`SAFE_ROLLOUTS`] and above, because servers of version 0.7 do not
+//! implement them.
 
 use std::sync::Arc;
 
@@ -11,56 +12,58 @@ use crate::state::tables::{Check, CheckId, NodeName, State, Status};
 use crate::state::write::Write;
 
 impl Check {
-    /// The name of the session that this check follows, if it is a session check. The stored definition cannot gain a
-    /// field, so its `body` holds the name.
+    /// Returns the session name that this check tracks, if it is a session check. The name is stored in the
+    /// definition's `body` field, because the stored format of the definition cannot gain a field.
     pub fn session_name(&self) -> Option<&str> {
         Some(self.definition.body.as_str()).filter(|name| self.kind == SESSION_CHECK_TYPE && !name.is_empty())
     }
 }
 
 impl State {
-    /// Whether `check` follows the sessions that are called `name`.
-    pub(super) fn check_follows_session(&self, check: &Check, name: &str) -> bool {
+    /// Whether `check` is a session check that tracks sessions named `name`.
+    pub(super) fn is_session_check_for_name(&self, check: &Check, name: &str) -> bool {
         check.session_name() == Some(name) && self.level() >= SAFE_ROLLOUTS
     }
 
-    /// Whether `check` follows a session that does not exist. `node` must be case-folded.
-    fn check_lacks_session(&self, node: &NodeName, check: &Check) -> bool {
+    /// Whether `check` is a session check whose session does not exist. `node` must be case-folded.
+    fn is_orphaned_session_check(&self, node: &NodeName, check: &Check) -> bool {
         check.session_name().is_some_and(|name| {
             self.level() >= SAFE_ROLLOUTS && !self.sessions_of(node).any(|id| self.sessions[id].name == name)
         })
     }
 
-    fn checks_following_session(&self, node: &NodeName, name: &str) -> Vec<Arc<Check>> {
-        self.checks_of(node).filter(|check| self.check_follows_session(check, name)).cloned().collect()
+    fn session_checks_for_name(&self, node: &NodeName, name: &str) -> Vec<Arc<Check>> {
+        self.checks_of(node).filter(|check| self.is_session_check_for_name(check, name)).cloned().collect()
     }
 }
 
 impl Write<'_> {
-    /// Makes a session check critical before it is stored, if its session does not exist. `node` must be case-folded.
-    pub(in crate::state) fn fail_check_without_session(&self, node: &NodeName, check: &mut Check) {
-        if check.status != Status::Critical && self.state.check_lacks_session(node, check) {
+    /// Sets a session check to critical if its session does not exist. Called before the check is stored. `node` must
+    /// be case-folded.
+    pub(in crate::state) fn fail_if_session_missing(&self, node: &NodeName, check: &mut Check) {
+        if check.status != Status::Critical && self.state.is_orphaned_session_check(node, check) {
             check.output = format!("Session '{}' does not exist", check.session_name().unwrap_or_default());
             check.status = Status::Critical;
         }
     }
 
-    /// Makes the checks that follow a new session pass. `node` must be case-folded.
-    pub(super) fn pass_session_checks(&mut self, node: &NodeName, session: &Session) {
-        for check in self.state.checks_following_session(node, &session.name) {
+    /// Sets the session checks that track the new `session` to passing. `node` must be case-folded.
+    pub(super) fn mark_session_checks_passing(&mut self, node: &NodeName, session: &Session) {
+        for check in self.state.session_checks_for_name(node, &session.name) {
             let output = format!("Session '{}' in force", session.id);
-            self.check_store(node, Check { status: Status::Passing, output, ..Check::clone(&check) });
+            self.store_validated_check(node, Check { status: Status::Passing, output, ..Check::clone(&check) });
         }
     }
 
-    /// Makes the checks that followed an ended session critical, unless another session has its name. Returns their
-    /// IDs; the caller must end the sessions that are bound to them. `node` must be case-folded.
-    pub(super) fn fail_session_checks(&mut self, node: &NodeName, ended: &Session) -> Vec<CheckId> {
-        let mut checks = self.state.checks_following_session(node, &ended.name);
-        checks.retain(|check| check.status != Status::Critical && self.state.check_lacks_session(node, check));
+    /// Sets the session checks that tracked `ended` to critical, unless the node has another session with the same
+    /// name. Returns the IDs of those checks; the caller must end the sessions that are bound to them. `node` must be
+    /// case-folded.
+    pub(super) fn mark_session_checks_critical(&mut self, node: &NodeName, ended: &Session) -> Vec<CheckId> {
+        let mut checks = self.state.session_checks_for_name(node, &ended.name);
+        checks.retain(|check| check.status != Status::Critical && self.state.is_orphaned_session_check(node, check));
         for check in &checks {
             let output = format!("Session '{}' is invalid", ended.id);
-            self.check_store(node, Check { status: Status::Critical, output, ..Check::clone(check) });
+            self.store_validated_check(node, Check { status: Status::Critical, output, ..Check::clone(check) });
         }
         checks.iter().map(|check| check.id.clone()).collect()
     }
@@ -91,23 +94,23 @@ mod tests {
         trial
     }
 
-    fn result(trial: &StateHarness) -> (Status, &str) {
+    fn check_status_and_output(trial: &StateHarness) -> (Status, &str) {
         let check = trial.state.checks.find("n1", "alive").expect("the check is registered");
         (check.status, &check.output)
     }
 
     #[test]
-    fn a_session_check_passes_only_while_a_session_with_its_name_exists() {
+    fn a_session_check_is_passing_only_while_a_session_with_the_configured_name_exists() {
         let mut trial = upgraded_state_with(vec![session_check("alive", "beat", Passing)]);
         trial.create_session(named_session("other", "other", &[]));
-        assert_eq!(result(&trial), (Critical, "Session 'beat' does not exist"));
+        assert_eq!(check_status_and_output(&trial), (Critical, "Session 'beat' does not exist"));
         assert_eq!(trial.create_session(named_session("s1", "beat", &["alive"])), Reply::Done);
-        assert_eq!(result(&trial), (Passing, "Session 's1' in force"));
+        assert_eq!(check_status_and_output(&trial), (Passing, "Session 's1' in force"));
         trial.create_session(named_session("s2", "beat", &["alive"]));
         trial.destroy_session("s1");
-        assert_eq!(result(&trial).0, Passing);
+        assert_eq!(check_status_and_output(&trial).0, Passing);
         trial.destroy_session("s2");
-        assert_eq!(result(&trial), (Critical, "Session 's2' is invalid"));
+        assert_eq!(check_status_and_output(&trial), (Critical, "Session 's2' is invalid"));
     }
 
     #[test]
@@ -115,7 +118,7 @@ mod tests {
         let mut trial = upgraded_state_with(vec![session_check("alive", "beat", Critical)]);
         trial.register_successfully(registration(node("n2"), None, Vec::new()));
         trial.create_session(Session { node: "n2".to_owned(), ..named_session("s", "beat", &[]) });
-        assert_eq!(result(&trial).0, Critical);
+        assert_eq!(check_status_and_output(&trial).0, Critical);
     }
 
     #[test]
@@ -126,15 +129,15 @@ mod tests {
     }
 
     #[test]
-    fn writing_a_session_check_as_critical_ends_the_sessions_bound_to_it() {
+    fn a_session_is_invalidated_when_its_session_check_is_reregistered_as_critical() {
         let mut trial = upgraded_state_with(vec![session_check("alive", "beat", Critical)]);
         trial.create_session(named_session("s", "beat", &["alive"]));
         trial.register_successfully(registration(node("n1"), None, vec![session_check("alive", "beat", Critical)]));
-        assert_eq!((result(&trial).0, trial.state.sessions.len()), (Critical, 0));
+        assert_eq!((check_status_and_output(&trial).0, trial.state.sessions.len()), (Critical, 0));
     }
 
     #[test]
-    fn ending_a_session_ends_the_whole_chain_of_sessions_that_depend_on_its_check() {
+    fn destroying_a_session_invalidates_all_directly_and_indirectly_dependent_sessions() {
         let names: Vec<String> = (0..50).map(|number| number.to_string()).collect();
         let mut trial = upgraded_state_with(names.iter().map(|name| session_check(name, name, Critical)).collect());
         trial.create_session(named_session("0", "0", &[]));
@@ -147,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn session_checks_wait_for_the_feature_level_of_their_release() {
+    fn session_checks_require_the_safe_rollouts_feature_level() {
         let check = session_check("alive", "beat", Passing);
         let register = registration(node("n1"), None, vec![check.clone()]);
         let commands = [
@@ -160,6 +163,6 @@ mod tests {
         old_log.register_successfully(register);
         old_log.create_session(named_session("s", "beat", &[]));
         old_log.destroy_session("s");
-        assert_eq!(result(&old_log), (Passing, ""));
+        assert_eq!(check_status_and_output(&old_log), (Passing, ""));
     }
 }

@@ -34,7 +34,7 @@ fn service_on_node(node: &str, record: Service) -> Service {
     Service { node: node.to_string(), ..record }
 }
 
-fn check_on_node(node: &str, record: Check) -> Check {
+fn health_check_on_node(node: &str, record: Check) -> Check {
     Check { node: node.to_string(), ..record }
 }
 
@@ -51,7 +51,7 @@ fn result_summaries(reply: Reply) -> Vec<String> {
 }
 
 #[test]
-fn a_transaction_returns_entries_without_values_for_writes_and_nothing_for_deletions() {
+fn a_transaction_returns_no_value_for_a_write_and_no_result_for_a_deletion() {
     let mut trial = populated_state();
     let reply = trial.apply_txn(vec![
         set("a", "1"),
@@ -141,7 +141,7 @@ fn catalog_failures_are_reported_with_consuls_messages() {
     let named = |name: &str| Node { modify_index: at, ..node(name) };
     let web = |node: &str, id: &str| service_on_node(node, Service { modify_index: at, ..service(id, "web") });
     let on = |node: &str, id: &str, service: &str| {
-        check_on_node(node, Check { modify_index: at, ..check(id, service, Passing) })
+        health_check_on_node(node, Check { modify_index: at, ..check(id, service, Passing) })
     };
     let n = |verb, node| TxnOp::Node { verb, node };
     let s = |verb, service| TxnOp::Service { verb, service };
@@ -213,10 +213,10 @@ fn catalog_records_are_read_written_and_removed() {
         TxnOp::Service { verb: Set, service: service_on_node("new", service("", "wobble")) },
         TxnOp::Check {
             verb: Set,
-            check: check_on_node("new", Check { name: owned_key("wobble"), ..Check::default() }),
+            check: health_check_on_node("new", Check { name: owned_key("wobble"), ..Check::default() }),
         },
         TxnOp::Service { verb: Get, service: service_on_node("tn", service("web1", "")) },
-        TxnOp::Check { verb: Delete, check: check_on_node("tn", check("c1", "", Passing)) },
+        TxnOp::Check { verb: Delete, check: health_check_on_node("tn", check("c1", "", Passing)) },
         TxnOp::Service {
             verb: DeleteCas,
             service: service_on_node("tn", Service { modify_index: 10, ..service("web1", "web") }),

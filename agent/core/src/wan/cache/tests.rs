@@ -39,7 +39,7 @@ fn writes_per_day(cache: &mut RemoteCache, response: impl Fn(u64) -> (u64, u64))
 }
 
 #[test]
-fn disk_writes_happen_only_after_changes_and_are_rate_limited() {
+fn the_cache_is_written_to_disk_only_after_a_change_and_at_a_limited_rate() {
     assert!(empty_cache().take_image_to_save(clocks_at_second(0)).is_none());
     assert_eq!(writes_per_day(&mut empty_cache(), |_| (0, 0)), 1);
     assert_eq!(writes_per_day(&mut empty_cache(), |second| (second, 0)), 10 + 23);

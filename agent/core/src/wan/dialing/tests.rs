@@ -21,7 +21,7 @@ fn server_with_address(number: u8, datacenter: &str) -> (String, Server) {
 }
 
 /// A schedule whose first attempt at `hub` is in flight.
-fn schedule_dialing_hub(origin: DialReason, seed: u64) -> DialSchedule {
+fn schedule_with_dial_in_flight(origin: DialReason, seed: u64) -> DialSchedule {
     let mut schedule = DialSchedule::new(Duration::from_secs(30), seed);
     schedule.add("hub", origin).unwrap();
     assert_eq!(due_addresses(&mut schedule, instant_at(0), &[]), ["hub"]);
@@ -52,7 +52,7 @@ fn assert_delays(schedule: &mut DialSchedule, mut now: Instant, outcome: &Outcom
 #[test]
 fn the_backoff_is_longer_after_a_rejection_than_after_a_timeout() {
     let (mut schedule, rejection) =
-        (schedule_dialing_hub(DialReason::Configured, 0), Outcome::Rejected("removed".to_owned()));
+        (schedule_with_dial_in_flight(DialReason::Configured, 0), Outcome::Rejected("removed".to_owned()));
     assert_delays(&mut schedule, instant_at(0), &no_response_outcome(), &[1, 2, 4, 8, 16, 30, 30]);
     assert_delays(&mut schedule, instant_at(100), &rejection, &[1, 2, 4, 8, 16, 32, 64, 128, 256, 512]);
     assert_delays(&mut schedule, instant_at(2_000), &rejection, &[900; 40]);
@@ -63,9 +63,9 @@ fn the_backoff_is_longer_after_a_rejection_than_after_a_timeout() {
 }
 
 #[test]
-fn servers_that_fail_together_retry_at_different_times() {
+fn jitter_makes_servers_retry_at_different_times_after_a_simultaneous_failure() {
     let retry_at = |seed| {
-        let mut schedule = schedule_dialing_hub(DialReason::Configured, seed);
+        let mut schedule = schedule_with_dial_in_flight(DialReason::Configured, seed);
         schedule.record_outcome(instant_at(0), "hub", no_response_outcome());
         schedule.deadline()
     };
@@ -74,7 +74,7 @@ fn servers_that_fail_together_retry_at_different_times() {
 
 #[test]
 fn a_lost_connection_is_redialed_at_short_intervals_for_the_first_15_minutes() {
-    let mut schedule = schedule_dialing_hub(DialReason::Configured, 0);
+    let mut schedule = schedule_with_dial_in_flight(DialReason::Configured, 0);
     schedule.record_outcome(instant_at(0), "hub", Outcome::Connected("s1.hub".into()));
     assert!(due_addresses(&mut schedule, instant_at(9), &["s1.hub"]).is_empty() && schedule.is_connected("hub"));
     due_addresses(&mut schedule, instant_at(5_000), &[]);
@@ -89,7 +89,7 @@ fn a_lost_connection_is_redialed_at_short_intervals_for_the_first_15_minutes() {
 
 #[test]
 fn an_excluded_datacenter_is_not_dialed_until_it_is_readmitted() {
-    let mut schedule = schedule_dialing_hub(DialReason::Configured, 0);
+    let mut schedule = schedule_with_dial_in_flight(DialReason::Configured, 0);
     schedule.record_outcome(instant_at(0), "hub", Outcome::Excluded("dc2".to_owned()));
     assert!(schedule.take_due_targets(instant_at(9), &BTreeSet::new(), &|name| name == "dc2").is_empty());
     assert_eq!(schedule.deadline(), None);
@@ -98,7 +98,7 @@ fn an_excluded_datacenter_is_not_dialed_until_it_is_readmitted() {
 
 #[test]
 fn a_second_remote_server_is_dialed_only_while_it_is_a_pool_member() {
-    let mut schedule = schedule_dialing_hub(DialReason::Configured, 0);
+    let mut schedule = schedule_with_dial_in_flight(DialReason::Configured, 0);
     schedule.record_outcome(instant_at(0), "hub", Outcome::Connected("s1.hub".into()));
     let remote = [
         server_with_address(1, "hub"),
@@ -116,11 +116,11 @@ fn a_second_remote_server_is_dialed_only_while_it_is_a_pool_member() {
 }
 
 #[test]
-fn an_address_is_not_redialed_if_a_manual_join_failed_or_it_is_the_servers_own() {
+fn an_address_is_not_redialed_if_it_belongs_to_this_server_or_if_a_manual_join_failed() {
     for (origin, outcome) in
         [(DialReason::Operator, no_response_outcome()), (DialReason::Configured, Outcome::OwnAddress)]
     {
-        let mut schedule = schedule_dialing_hub(origin, 0);
+        let mut schedule = schedule_with_dial_in_flight(origin, 0);
         schedule.record_outcome(instant_at(0), "hub", outcome);
         assert!(schedule.entries.is_empty());
         assert!(schedule.add("lictor-invitation:x", origin).unwrap_err().to_string().contains("truncated"));

@@ -47,7 +47,7 @@ fn a_hub_restart_causes_no_gossip_storm_and_marks_no_server_as_failed() {
 }
 
 #[test]
-fn a_server_that_returns_from_a_partition_causes_no_false_failure_reports() {
+fn no_server_is_wrongly_marked_as_failed_when_a_partition_heals() {
     let mut world = converged_star_pool(5);
     set_uplink(&mut world, 1, false);
     world.run(20 * SECOND);
@@ -114,7 +114,7 @@ fn the_foca_crate_decodes_gossip_updates_that_are_split_across_several_messages(
 }
 
 #[test]
-fn a_server_rejoins_when_a_poll_shows_that_a_legacy_neighbor_considers_it_failed() {
+fn a_server_rejoins_after_polling_a_legacy_neighbor_that_marked_it_as_failed() {
     let mut world = converged_star_pool(2);
     let config = Config { notify_down_members: true, ..Config::simple() };
     let hub = world.pools[&server_name(0, 0)].me().clone();

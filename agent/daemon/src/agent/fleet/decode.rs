@@ -1,7 +1,7 @@
 //! Decodes a definition from the hub, and enforces the `fleet` block and `wan.hub_policy` on the definition.
 //!
-//! The ordinary decoders reject unknown fields. The results are destructured here without `..`, so a new field does not
-//! compile until it has been classified.
+//! The ordinary decoders reject unknown fields. This module destructures the decoded structs without `..`, so adding a
+//! field causes a compile error here until the code states whether a hub may set that field.
 
 use std::path::{Path, PathBuf};
 
@@ -46,8 +46,8 @@ pub(super) fn decode(
         }
         ItemKind::Check => {
             let spec = decode_check(body, &Defaults::file()).map_err(|error| error.to_string())?;
-            // Only the node knows which service name `service_id` belongs to, so the hub needs permission for all
-            // services.
+            // If the check is bound to a service, the hub needs permission for all services, because only the node
+            // knows which service name `service_id` belongs to.
             match spec.service_id.is_empty() {
                 true => hub
                     .require_all(Access::Write, |name| Resource::Node(name), "write on all nodes")
@@ -59,7 +59,8 @@ pub(super) fn decode(
             restrict_check(spec, limits).map(DecodedDefinition::Check)
         }
         ItemKind::Template => {
-            // A template reads with the agent's token, and the template's errors can quote the data that it read.
+            // Require the hub to have read access to all keys, nodes and services. A template reads with the agent's
+            // token, and the template's errors can quote the data that it read.
             hub.require_all(Access::Read, |name| Resource::Key(name), "read on all keys")
                 .map_err(|error| error.to_string())?;
             hub.require_all(Access::Read, |name| Resource::Node(name), "read on all nodes")
@@ -93,7 +94,7 @@ fn restrict_plugin(settings: PluginSettings, limits: &FleetLimits) -> Result<Plu
 fn restrict_service(spec: ServiceSpec, limits: &FleetLimits, hub: &HubPermissions) -> Result<ServiceSpec, String> {
     let ServiceSpec { service, checks, token, origin } = spec;
     reject_field_if_set(!token.is_empty(), "token")?;
-    restrictions::check_service_id(&service.id)?;
+    restrictions::validate_service_id(&service.id)?;
     if !service.kind.is_empty() && !limits.allow_proxies {
         return Err("a proxy or sidecar needs fleet.allow_proxies = true at the site".to_owned());
     }
@@ -111,8 +112,8 @@ fn restrict_check(mut spec: CheckSpec, limits: &FleetLimits) -> Result<CheckSpec
         kind,
         token,
         deregister_critical_service_after_ms,
-        // The local state sets the origin, and decides which effects that origin is allowed to cause
-        // (`agent_core::origin`).
+        // `origin` needs no check here: the agent's local state sets the origin, and decides which effects that origin
+        // is allowed to cause (`agent_core::origin`).
         origin: _,
         permit: _,
         plugin_tls: _,
@@ -127,9 +128,10 @@ fn restrict_check(mut spec: CheckSpec, limits: &FleetLimits) -> Result<CheckSpec
         failures_before_critical: _,
         output_bytes_max: _,
     } = &mut spec;
-    restrictions::check_check_id(id)?;
+    restrictions::validate_check_id(id)?;
     reject_field_if_set(!token.is_empty(), "token")?;
-    // With this field, a failing service would disappear from the site's report instead of being reported as failing.
+    // Reject this field, because it would make a failing service disappear from the site's report instead of being
+    // reported as failing.
     reject_field_if_set(*deregister_critical_service_after_ms > 0, "deregister_critical_service_after")?;
     match kind {
         CheckKind::Http { method, url: _, header: _, body: _, disable_redirects: _, tls: _ } => {
@@ -145,7 +147,8 @@ fn restrict_check(mut spec: CheckSpec, limits: &FleetLimits) -> Result<CheckSpec
         }
         CheckKind::Docker { .. } => reject_field_if_set(true, "docker_container_id")?,
         CheckKind::Fixed => reject_field_if_set(true, "os_service")?,
-        // Each node decides whether the hub may use a plugin that the node's own configuration declares.
+        // The plugin name is not checked here, because each node decides whether the hub may use a plugin from the
+        // node's own configuration.
         CheckKind::Plugin { plugin: _, config: _ }
         | CheckKind::Tcp { address: _, use_tls: _, tls: _ }
         | CheckKind::Udp { address: _ }
@@ -201,7 +204,7 @@ fn restrict_template(mut settings: TemplateSettings, limits: &FleetLimits) -> Re
     options.hides_values = true;
     options.denied.extend(DENIED_FUNCTIONS.map(str::to_owned));
     if renderer.is_empty() {
-        // The plan fills in the secrets.
+        // Leave the token secrets empty here. They are filled in when the node builds its `Plan`.
         let policies = restrictions::check_template(destination, contents, delimiters)?;
         options.policy_tokens.0 = policies.into_iter().map(|policy| (policy, String::new())).collect();
     }

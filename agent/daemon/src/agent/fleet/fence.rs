@@ -1,9 +1,10 @@
-//! Keeps the keys of other revisions from a hub's templates.
+//! Prevents a hub's templates from rendering KV keys that belong to another revision.
 //!
-//! A revision changes keys and definitions in one Raft write, but a node learns of them through separate queries. The
-//! templates start after the node has their definitions, and never read stale keys, so their keys cannot be too old. To
-//! rule out keys that are too new, the node asks after each read whether the applied bundle still has the index at which
-//! the node got the definitions. Comparing revision numbers would miss a revision that was undone in between.
+//! A revision changes keys and definitions in one Raft write, but a node learns of keys and definitions through
+//! separate queries. The keys cannot be older than the definitions, because the templates start only after the node has
+//! received the definitions, and templates never use stale reads. To rule out newer keys, the node checks the index of
+//! the applied bundle after each read. That index must be the same as when the node received the definitions. Comparing
+//! revision numbers instead would miss a revision that was applied and then undone before the check.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -20,7 +21,7 @@ use tokio::time::sleep;
 
 use super::source::{SiteBundle, definitions_call};
 
-/// The delay between comparisons while the node waits for newer definitions.
+/// The delay between checks of the bundle's index while the node waits for newer definitions.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
 /// Confirms that the site still has the bundle that a set of templates came from.
@@ -30,8 +31,8 @@ pub(in crate::agent) struct RevisionFence {
     refetch: Arc<Notify>,
     /// The number of queries that have started.
     started: AtomicU64,
-    /// The number of the last query that confirmed the bundle. Locked during a query, so that the reads that end
-    /// meanwhile share the next query.
+    /// The sequence number of the last query that confirmed the bundle. The mutex is held while a query is in flight.
+    /// All template reads that finish in that time therefore wait, and one further query confirms them together.
     confirmed: Mutex<u64>,
 }
 
@@ -40,8 +41,9 @@ impl RevisionFence {
         RevisionFence { api, bundle, refetch, started: AtomicU64::new(0), confirmed: Mutex::new(0) }
     }
 
-    /// Resolves if all reads that have ended so far saw the keys of the templates' own bundle. Otherwise waits, because
-    /// newer definitions will replace the templates.
+    /// Resolves once it is confirmed that all template reads completed so far returned keys from the templates' own
+    /// bundle. If the bundle has changed, this function keeps waiting, because newer definitions will replace the
+    /// templates.
     pub async fn confirm(&self) -> Result<(), Error> {
         if self.bundle == SiteBundle::Suspended {
             return std::future::pending().await;
@@ -54,7 +56,8 @@ impl RevisionFence {
                 *confirmed = number;
             } else {
                 sleep(backoff.next_delay()).await;
-                // A change of the agent token also changes the index, but may not end the query for the definitions.
+                // Request a refetch of the definitions. A change of the agent token also changes the bundle's index,
+                // but might not wake the blocking query for the definitions.
                 self.refetch.notify_one();
             }
         }
@@ -68,7 +71,7 @@ impl RevisionFence {
             server.server().barrier().await.map_err(|error| Error::Transport(error.to_string()))?;
             return Ok(server.store.read(State::applied_index));
         }
-        // Servers of 0.7 ignore the parameter, and send the definitions along with the same index.
+        // Servers of version 0.7 ignore `index-only`. They return the same index, but also send the definitions.
         let call = definitions_call(&self.api).with("index-only", "");
         let request = OwnApi::new(Arc::clone(&self.api)).agent_client().request(call, |raw| raw.ok().map(drop));
         Ok(request.send().await?.index)

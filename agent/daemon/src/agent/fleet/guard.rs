@@ -1,5 +1,5 @@
-//! Runs the previous definitions if new ones crash this agent, or cut it off from the site's leader. The rules are in
-//! [`NodeGuard`].
+//! Falls back to the previous definitions if new definitions crash this agent or cut it off from the site's leader. The
+//! rules are in [`NodeGuard`].
 
 use std::collections::BTreeMap;
 use std::io;
@@ -28,18 +28,19 @@ use super::HubDefinitions;
 use super::plan::{NodeConfig, Plan};
 use super::source::SiteBundle;
 
-/// The file exists only while the node has a guard.
+/// The name of the guard's file in the data directory. The file exists only while the node has a guard.
 const GUARD_FILE: &str = "hub-definitions-guard.json";
 
-/// The limits for the rendered files that a guard saves, in bytes: for each file, and for all of them. Network
-/// configurations are small, and the guard is written at each change.
-const FILE_BYTES_MAX: u64 = 64 << 10;
-const ALL_FILES_BYTES_MAX: u64 = 1 << 20;
+/// The size limits for the rendered files that a guard saves, in bytes: per file, and in total. The limits are low
+/// because network configuration files are small, and the guard is written to disk at each change.
+const SAVED_FILE_BYTES_MAX: u64 = 64 << 10;
+const SAVED_FILES_TOTAL_BYTES_MAX: u64 = 1 << 20;
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Loads the guard, and counts this start durably before any of the `stored` definitions can crash the agent.
-pub(super) async fn count_start(data_dir: Option<&Path>, stored: &NodeDefinitions) -> Option<NodeGuard> {
+/// Loads the guard, and records on disk that the agent has started. The start is recorded before any of the `stored`
+/// definitions can crash the agent.
+pub(super) async fn load_and_record_start(data_dir: Option<&Path>, stored: &NodeDefinitions) -> Option<NodeGuard> {
     let path = data_dir?.join(GUARD_FILE);
     let read = spawn_blocking(move || serde_json::from_slice::<NodeGuard>(&std::fs::read(path).ok()?).ok());
     let guard = read.await.ok()??.after_restart(stored, Instant::START);
@@ -47,7 +48,7 @@ pub(super) async fn count_start(data_dir: Option<&Path>, stored: &NodeDefinition
     guard
 }
 
-/// Replaces the guard for newly received definitions. Call this before those definitions are stored.
+/// Updates the guard when new definitions are received. Call this before those definitions are stored.
 pub(super) async fn update(
     hub: &HubDefinitions,
     guard: &mut Option<NodeGuard>,
@@ -65,14 +66,15 @@ pub(super) async fn update(
     }
 }
 
-/// Reads the files that the `running` definitions have rendered from keys, in the format of [`NodeGuard::fallback_files`].
-/// The files cannot have newer keys yet: see [`super::RevisionFence`].
+/// Reads the files that the `running` definitions have rendered from KV keys, and returns them in the format of
+/// [`NodeGuard::fallback_files`]. At this point, the files cannot contain values from a newer revision: see
+/// [`super::RevisionFence`].
 async fn files_rendered_from_keys(hub: &HubDefinitions, running: &NodeDefinitions) -> BTreeMap<String, String> {
-    let (plan, mut files, mut budget) = (hub.plan.borrow().clone(), BTreeMap::new(), ALL_FILES_BYTES_MAX);
+    let (plan, mut files, mut budget) = (hub.plan.borrow().clone(), BTreeMap::new(), SAVED_FILES_TOTAL_BYTES_MAX);
     let templates = running.definitions.iter().filter(|named| named.kind == ItemKind::Template);
     for named in templates.filter(|named| may_read_keys(&named.definition.body)) {
         if let Some(template) = plan.templates.iter().find(|template| template.destination == named.name)
-            && let Some(content) = hub.ledger.read_output(template.clone(), FILE_BYTES_MAX.min(budget)).await
+            && let Some(content) = hub.ledger.read_output(template.clone(), SAVED_FILE_BYTES_MAX.min(budget)).await
         {
             budget -= content.len() as u64;
             files.insert(named.name.clone(), STANDARD.encode(content));
@@ -82,7 +84,7 @@ async fn files_rendered_from_keys(hub: &HubDefinitions, running: &NodeDefinition
 }
 
 /// Makes a template render the content that is given in Base64, without any data from the servers.
-fn render_saved_file(template: &mut TemplateSettings, base64: &str) {
+fn pin_template_to_saved_content(template: &mut TemplateSettings, base64: &str) {
     template.contents = format!("{{{{ base64Decode {base64:?} }}}}");
     (template.renderer, template.delimiters) = Default::default();
 }
@@ -102,27 +104,27 @@ pub(super) fn plan(
     plan.unusable.insert(0, problem);
     for template in &mut plan.templates {
         if let Some(saved) = guard.and_then(|guard| guard.fallback_files.get(&template.destination)) {
-            render_saved_file(template, saved);
+            pin_template_to_saved_content(template, saved);
         }
     }
     plan
 }
 
-/// Tests the contact with the leader whenever the node has a guard, until the future is dropped.
+/// While the node has a guard, periodically tests whether the leader is reachable. Runs until the future is dropped.
 pub(super) async fn run(hub: &HubDefinitions) {
     loop {
-        let interval = hub.inputs.lock().await.guard.as_ref().map(NodeGuard::test_interval);
+        let interval = hub.inputs.lock().await.guard.as_ref().map(NodeGuard::connection_test_interval);
         tokio::select! {
             biased;
             () = hub.guard_changed.notified() => {}
             () = sleep(interval.unwrap_or_default()), if interval.is_some() => {
-                Box::pin(test(hub)).await;
+                Box::pin(test_leader_reachability(hub)).await;
             }
         }
     }
 }
 
-async fn test(hub: &HubDefinitions) {
+async fn test_leader_reachability(hub: &HubDefinitions) {
     let leader: Option<String> = query(&hub.api, "/v1/status/leader").await;
     let Some(satisfied) = record_test(hub, leader.is_some_and(|address| !address.is_empty())).await else { return };
     if is_bundle_confirmed(&hub.api).await {
@@ -133,12 +135,13 @@ async fn test(hub: &HubDefinitions) {
     }
 }
 
-/// Suspends or resumes the received definitions if necessary. Returns the guard if it is satisfied.
+/// Records a test result, and suspends or resumes the received definitions if necessary. Returns the guard if
+/// `NodeGuard::has_proved_harmless` is true.
 async fn record_test(hub: &HubDefinitions, has_leader: bool) -> Option<NodeGuard> {
     let inputs = &mut *hub.inputs.lock().await;
     let (guard, now, progress) = (inputs.guard.as_mut()?, hub.api.env.now(), hub.api.hub_progress.borrow().clone());
     if !guard.record_test(now, has_leader, progress.settled && progress.revision == inputs.received.revision) {
-        return guard.is_satisfied(now).then(|| guard.clone());
+        return guard.has_proved_harmless(now).then(|| guard.clone());
     }
     store(hub.data_dir.as_deref(), Some(guard)).await;
     hub.replan(inputs).await;

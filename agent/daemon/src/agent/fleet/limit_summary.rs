@@ -1,5 +1,5 @@
-//! Converts between a site's limits and the summary that the site reports. `fleet plan` validates a revision with the
-//! limits that it rebuilds from a summary, and so runs the same code as the site.
+//! Converts between a site's limits and the summary that the site reports. `fleet plan` rebuilds the limits from a
+//! summary, so that it can validate a revision with the same code as the site.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -22,7 +22,7 @@ pub(super) fn summarize_fleet_block(limits: &FleetLimits) -> LimitSummary {
         plugin_allow_block,
         http_methods,
         allow_proxies,
-        // Only the nodes enforce the remaining settings.
+        // The summary omits the remaining settings, because only the nodes enforce them.
         hub: _,
         usable_plugins: _,
         forward: _,
@@ -44,7 +44,8 @@ pub(super) fn summarize_fleet_block(limits: &FleetLimits) -> LimitSummary {
     }
 }
 
-/// Returns limits that reject only what the site with this summary rejects.
+/// Rebuilds a site's limits from its summary. The returned limits never reject anything that the site itself would
+/// accept.
 pub(crate) fn limits_from_summary(summary: &Arc<LimitSummary>) -> SiteLimits {
     let reported = Arc::clone(summary);
     SiteLimits {
@@ -53,13 +54,16 @@ pub(crate) fn limits_from_summary(summary: &Arc<LimitSummary>) -> SiteLimits {
         plugin_trust: summary.plugin_trust.clone(),
         kv_value_bytes_max: summary.value_bytes_max.unwrap_or(u64::MAX),
         replaceable_plugins: Default::default(),
-        definitions: Arc::new(move |named, hub| decode(named, &fleet_block_for(&reported, named), hub).map(drop)),
+        definitions: Arc::new(move |named, hub| {
+            decode(named, &fleet_block_from_summary(&reported, named), hub).map(drop)
+        }),
         summary: Arc::clone(summary),
     }
 }
 
-/// Rebuilds a `fleet` block. Each part that the summary lacks permits whatever the definition asks for.
-fn fleet_block_for(summary: &LimitSummary, named: &NamedDefinition) -> FleetLimits {
+/// Rebuilds a `fleet` block from a summary. If the summary omits a limit, that limit is set to permit whatever the
+/// definition in `named` requests.
+fn fleet_block_from_summary(summary: &LimitSummary, named: &NamedDefinition) -> FleetLimits {
     let body = &named.definition.body;
     let or_requested = |part: &Option<Vec<String>>| part.clone().unwrap_or_else(|| strings_in(body));
     let template_directories = match &summary.directories {
@@ -72,12 +76,12 @@ fn fleet_block_for(summary: &LimitSummary, named: &NamedDefinition) -> FleetLimi
         commands: or_requested(&summary.commands).into_iter().map(|name| (name.clone(), vec![name])).collect(),
         http_methods: methods.collect(),
         allow_proxies: summary.proxies.unwrap_or(true),
-        plugin_allow: grants_for(summary, body),
+        plugin_allow: grants_from_summary(summary, body),
         ..FleetLimits::default()
     }
 }
 
-fn grants_for(summary: &LimitSummary, body: &Value) -> Grants {
+fn grants_from_summary(summary: &LimitSummary, body: &Value) -> Grants {
     let requested = parse_plugin_settings(body).map(|settings| settings.grants).unwrap_or_default();
     match summary.grants.as_ref().and_then(|json| parse_grants(&serde_json::from_str(json).ok()?).ok()) {
         Some(grants) if summary.grants_urls => Grants { urls: requested.urls, ..grants },
@@ -110,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_that_is_missing_from_the_summary_is_treated_as_unrestricted() {
+    fn a_limit_is_treated_as_unrestricted_if_the_summary_omits_it() {
         let empty = summarize_fleet_block(&FleetLimits::default());
         for (kind, body) in [
             (ItemKind::Template, json!({"contents": "x", "destination": "/etc/till/a", "command": "a", "check": "b"})),

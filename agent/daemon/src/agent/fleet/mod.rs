@@ -64,8 +64,8 @@ pub(super) struct StoredHubDefinitions {
 }
 
 impl StoredHubDefinitions {
-    /// Loads the stored definitions and adds them to `settings` and `plugins`. Otherwise anti-entropy would deregister
-    /// the hub's services and checks at each start.
+    /// Loads the stored definitions and adds them to `settings` and `plugins`. Without this step, anti-entropy would
+    /// deregister the hub's services and checks at each start.
     pub async fn load(
         settings: &mut Settings,
         plugins: Option<&Plugins>,
@@ -76,7 +76,7 @@ impl StoredHubDefinitions {
         let config = node_config(settings, declared);
         access.configure_node_tokens(&config.meta, &config.limits.dns_policy);
         let received = source::load(settings.config.data_dir.as_deref()).await;
-        let guard = guard::count_start(settings.config.data_dir.as_deref(), &received).await;
+        let guard = guard::load_and_record_start(settings.config.data_dir.as_deref(), &received).await;
         let ledger = Ledger::open(settings.config.data_dir.clone(), Arc::new(log_message)).await;
         let plan = guard::plan(&config, &received, SiteBundle::Unconfirmed, guard.as_ref(), access);
         (settings.local.hub, settings.local.policy) = (Arc::clone(&plan.definitions), Arc::clone(&plan.policy));
@@ -138,18 +138,19 @@ struct Inputs {
     plugin_loops: JoinSet<()>,
 }
 
-/// The definitions from the hub on a running agent. Also owns the plugin declarations, which come from both the hub and
-/// the node's configuration.
+/// Manages the hub's definitions on a running agent. This struct also owns the plugin declarations, which come from
+/// both the hub and the node's configuration.
 pub(super) struct HubDefinitions {
     api: Arc<Api>,
     data_dir: Option<PathBuf>,
     /// The dependencies of the plugin update loops; `None` in the simulator.
     plugin_updates: Option<plugin_updates::Deps>,
-    /// The inputs of the plan. They stay locked while a change takes effect.
+    /// The inputs of the plan. The lock is held while a change takes effect.
     inputs: Mutex<Inputs>,
     plan: watch::Sender<Arc<Plan>>,
     guard_changed: Notify,
-    /// The values that this node sends to the hub. It signals every change of the definitions, which may add checks.
+    /// Selects the check metrics that this node sends to the hub. The channel signals on every change of the
+    /// definitions, because a change may add checks.
     pub value_selection: watch::Sender<ValueSelection>,
     /// The releases that this node should run; `None` until a server has responded.
     pub release_assignment: watch::Sender<Option<Assignment>>,
@@ -180,7 +181,8 @@ impl HubDefinitions {
     async fn receive(&self, received: NodeDefinitions, bundle: SiteBundle) {
         let mut inputs = self.inputs.lock().await;
         if inputs.received != received {
-            // ACLs would deny the new definitions until the node's tokens cover them.
+            // Refresh the node's tokens first, because ACLs would deny the new definitions until those tokens have the
+            // required permissions.
             self.api.access.refresh_node_tokens().await;
             let Inputs { guard, received: old, .. } = &mut *inputs;
             guard::update(self, guard, old, &received).await;
@@ -207,8 +209,8 @@ impl HubDefinitions {
         }
         let plugins =
             self.api.plugins.as_ref().zip(self.plugin_updates.as_ref()).filter(|_| old.plugins != new.plugins);
-        // Sending fails only while the agent shuts down. The policy is sent first, so that it already covers each new
-        // grant.
+        // Send the policy before replacing the plugins, so that the policy already allows the new plugins' grants.
+        // Ignore send errors, which occur only while the agent shuts down.
         if old.policy != new.policy {
             let _ = self.api.local.send(Input::Policy(Arc::clone(&new.policy))).await;
         }

@@ -51,9 +51,9 @@ pub(super) struct Plan {
     pub templates: Vec<TemplateSettings>,
     /// The token with which the templates read; empty for the agent's default token.
     pub template_token: Secret,
-    /// What decides which of the rendered files are taken back.
+    /// The assigned templates and the node's limits. Together they determine which rendered files are reverted.
     pub assignment: Assignment,
-    /// What the servers have said about the bundle that the definitions came from.
+    /// The status that the servers have reported for the bundle containing these definitions.
     pub bundle: SiteBundle,
     /// The definitions that select this node but cannot run, by name, each with the reason.
     pub unusable: Vec<(String, String)>,
@@ -62,7 +62,8 @@ pub(super) struct Plan {
 impl Plan {
     pub fn new(config: &NodeConfig, received: &NodeDefinitions, bundle: SiteBundle, access: &AccessControl) -> Plan {
         let mut plan = Plan::build_without_tokens(config, received);
-        // Only templates depend on the index. Without them, a new index must not run the checks again.
+        // Only templates depend on the bundle's index. If there are no templates, store zero instead. Otherwise each
+        // new index would change the plan and cause the checks to run again.
         plan.bundle = match bundle {
             SiteBundle::Applied(_) if plan.templates.is_empty() => SiteBundle::Applied(0),
             bundle => bundle,
@@ -86,7 +87,8 @@ impl Plan {
                 && let Err(reason) = plan.add(config, received, named)
             {
                 plan.unusable.push((named.name.clone(), format!("{}: {reason}", named.kind.name())));
-                // A template's name is its destination. Its files stay while it is assigned.
+                // Keep an unusable template in the assignment, so that its files are not reverted. The name of a
+                // template definition is its destination path.
                 plan.assignment.destinations.extend((named.kind == ItemKind::Template).then(|| named.name.clone()));
             }
         }

@@ -1,8 +1,8 @@
-//! Brings a plan into effect in order, and publishes the node's progress.
+//! Applies a plan step by step, and publishes the node's progress.
 //!
-//! Plugins come first. Then the files of removed templates are taken back, the other templates are rendered, and the
-//! commands of both run. A new run of each check comes last. A rollout gate therefore sees only check results from after
-//! the whole revision took effect.
+//! The plugins are loaded first. Then the files of removed templates are reverted to their original state, and the
+//! remaining templates are rendered. The commands of both the remaining and the removed templates run next. Finally,
+//! each check runs again. A rollout gate therefore sees only check results from after the whole revision took effect.
 
 use std::collections::BTreeMap;
 use std::future::{pending, poll_fn};
@@ -31,7 +31,7 @@ use crate::agent::templates::Templates;
 /// A template that has waited this long for a missing key counts as failed.
 const MISSING_DATA_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The delay between attempts to take back the files of removed templates and to run their commands.
+/// The delay between attempts to revert the files of removed templates and to run the commands of those templates.
 const REMOVAL_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(300));
 
 const REGISTRATION_DENIED_MESSAGE: &str = "ACLs deny the registration: grant write on it to acl.tokens.config_file_service_registration, \
@@ -61,7 +61,7 @@ pub(super) async fn run(hub: &HubDefinitions) {
     }
 }
 
-/// One attempt to bring a plan into effect.
+/// One attempt to apply a plan.
 struct PlanAttempt<'a> {
     api: &'a Arc<Api>,
     plan: &'a Plan,
@@ -79,16 +79,16 @@ impl<'a> PlanAttempt<'a> {
         PlanAttempt { api, plan, hub, ledger, slots }
     }
 
-    /// Publishes the node's progress. Returns when the outcome of a plugin changes, because the template and check
-    /// results are then outdated.
+    /// Publishes the node's progress. Returns as soon as the outcome of a plugin changes, because the template and
+    /// check results are then outdated.
     async fn publish_progress_until_outdated(&self, templates: &mut Option<Templates>) {
         let outcomes = self.wait_for_plugin_outcomes(|outcomes| outcomes.values().all(Option::is_some)).await;
         let rest = async {
-            let are_taken_back = self.take_back_files().await;
+            let are_taken_back = self.revert_removed_template_files().await;
             self.start_templates(templates).await;
             self.wait_until_rendered().await;
             let are_removed = self.run_removal_commands().await && are_taken_back;
-            tokio::join!(self.retry_removals(are_removed), self.keep_running_checks(&outcomes));
+            tokio::join!(self.retry_removals(are_removed), self.run_checks_forever(&outcomes));
         };
         tokio::select! {
             biased;
@@ -97,9 +97,8 @@ impl<'a> PlanAttempt<'a> {
         }
     }
 
-    /// Takes back the files of removed templates, unless the plan may be outdated. Returns whether nothing must be
-    /// retried.
-    async fn take_back_files(&self) -> bool {
+    /// Reverts the files of removed templates, unless the plan may be outdated. Returns `true` if no retry is needed.
+    async fn revert_removed_template_files(&self) -> bool {
         match self.plan.bundle {
             SiteBundle::Unconfirmed => {}
             SiteBundle::Absent => self.ledger.release_files().await,
@@ -110,7 +109,7 @@ impl<'a> PlanAttempt<'a> {
         true
     }
 
-    /// Returns whether nothing must be retried.
+    /// Runs the commands of removed templates, unless the plan may be outdated. Returns `true` if no retry is needed.
     async fn run_removal_commands(&self) -> bool {
         self.plan.bundle == SiteBundle::Unconfirmed || self.ledger.run_removal_commands(&self.plan.assignment).await
     }
@@ -119,20 +118,21 @@ impl<'a> PlanAttempt<'a> {
         let mut backoff = REMOVAL_BACKOFF;
         while !is_done {
             sleep(backoff.next_delay()).await;
-            let are_taken_back = self.take_back_files().await;
+            let are_taken_back = self.revert_removed_template_files().await;
             is_done = self.run_removal_commands().await && are_taken_back;
         }
     }
 
-    async fn keep_running_checks(&self, outcomes: &PluginOutcomes) {
+    async fn run_checks_forever(&self, outcomes: &PluginOutcomes) {
         loop {
             self.run_checks(outcomes).await;
             self.publish(false, Vec::new());
         }
     }
 
-    /// Runs the checks again, and publishes their progress. Returns when the templates that were waiting for data have
-    /// been rendered, because the check results then predate the rendered files.
+    /// Runs the checks again, and publishes their progress. If any templates were still waiting for data at the start,
+    /// this function returns once those templates are rendered. The check results then predate the rendered files, so
+    /// the caller reruns the checks.
     async fn run_checks(&self, outcomes: &PluginOutcomes) {
         let (mut template_changes, mut file_problems) = (self.api.hub_templates.changes(), self.ledger.problems());
         let are_rendered = || self.api.hub_templates.all().iter().all(TemplateState::is_settled);

@@ -24,17 +24,19 @@ const BLOCKING_QUERY_WAIT: Duration = Duration::from_secs(600);
 /// The delay between a server's attempts to reach the leader.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What the servers have said about the site's applied bundle.
+/// The status of the site's applied bundle, as reported by the servers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum SiteBundle {
     /// No server has responded since the agent started, so the stored definitions may be outdated.
     #[default]
     Unconfirmed,
-    /// No hub provides a desired state. An undo of the first revision is different: it applies an empty bundle.
+    /// No hub provides a desired state. Undoing the first revision does not lead to this state, because the undo
+    /// applies an empty bundle.
     Absent,
     /// The definitions are those of the bundle that was current at this index.
     Applied(Index),
-    /// This node has suspended the bundle's definitions and runs the previous ones, whose keys the site no longer has.
+    /// This node has suspended the bundle's definitions and runs the previous definitions. The site no longer has the
+    /// KV keys that belong to the previous definitions.
     Suspended,
 }
 
@@ -59,7 +61,7 @@ pub(super) async fn store(data_dir: Option<&Path>, definitions: &NodeDefinitions
     let definitions = definitions.clone();
     let write = move || {
         let written = durable_file::replace_secret(&path, &serde_json::to_vec(&definitions)?);
-        // An outdated copy must not run after a restart.
+        // If the write fails, remove the old file, so that the agent does not run outdated definitions after a restart.
         written.inspect_err(|_| _ = durable_file::remove(&path))
     };
     if let Err(error) = spawn_blocking(write).await.map_err(io::Error::other).flatten() {
@@ -80,7 +82,8 @@ async fn watch_local_store(hub: &HubDefinitions, server: &ServerApi) {
         let has_received =
             hub.inputs.lock().await.received != NodeDefinitions::default() || !hub.ledger.is_empty().await;
         if has_received || server.store.read(|state| state.applied_bundle_record().is_some()) {
-            // A server that is catching up must not run the old revisions that it replays.
+            // Wait until this server has caught up, so that it does not run the old revisions that it replays from the
+            // Raft log.
             while server.server().barrier().await.is_err() {
                 sleep(RETRY_INTERVAL).await;
             }
@@ -102,7 +105,8 @@ pub(super) fn definitions_call(api: &Api) -> Call {
     Call::get(format!("/v1/internal/hub-definitions/{}", escape_path(&api.identity.node_name)))
 }
 
-/// Decodes the definitions, and whether the site has an applied bundle. A site without one sends an empty object.
+/// Decodes a response into the definitions and a flag that says whether the site has an applied bundle. A site without
+/// a bundle sends an empty object.
 fn decode_response(body: &[u8]) -> serde_json::Result<(NodeDefinitions, bool)> {
     let fields: Map<String, Value> = serde_json::from_slice(body)?;
     let has_bundle = !fields.is_empty();
@@ -112,7 +116,7 @@ fn decode_response(body: &[u8]) -> serde_json::Result<(NodeDefinitions, bool)> {
 async fn watch_through_servers(hub: &HubDefinitions) {
     let client = OwnApi::new(Arc::clone(&hub.api)).agent_client();
     let request = client.request(definitions_call(&hub.api), |raw| match raw.status {
-        // Servers of 0.6 have no desired state.
+        // Servers of version 0.6 do not support desired state.
         404 => Ok(None),
         _ => decode_response(&raw.ok()?.body).map(Some).map_err(|error| Error::Decode(error.to_string())),
     });
@@ -122,7 +126,8 @@ async fn watch_through_servers(hub: &HubDefinitions) {
         let response = tokio::select! {
             biased;
             response = query.next_response() => response,
-            // A query that has failed starts over anyway, after its backoff.
+            // Ignore refetch requests while the query is failing, because a failed query restarts anyway after its
+            // backoff.
             () = hub.refetch.notified(), if query.failures() == 0 => {
                 query.retry();
                 continue;

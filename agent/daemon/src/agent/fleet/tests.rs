@@ -1,4 +1,4 @@
-//! The limits on definitions from the hub.
+//! Tests of the limits on definitions from the hub.
 
 use agent_core::acl::rules::{RuleSyntax, parse};
 use agent_core::fleet::applied::limits::HubPermissions;
@@ -45,7 +45,7 @@ fn decode_error_message(definition: &NamedDefinition, limits: &FleetLimits) -> S
 }
 
 #[test]
-fn by_default_a_hub_cannot_write_files_or_run_commands_or_grant_plugin_access() {
+fn by_default_a_hub_cannot_write_files_run_commands_or_grant_permissions_to_plugins() {
     for (kind, fields, setting) in [
         (Template, json!({}), "fleet.template_directories"),
         (Check, json!({"args": ["test"]}), "fleet.commands"),

@@ -1,4 +1,5 @@
-//! Gives the hub's definitions their ACL tokens. A token in the node's configuration precedes a node token.
+//! Assigns ACL tokens to the hub's definitions. A token set in the node's configuration takes precedence over a token
+//! that was issued to the node.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,8 +13,8 @@ use super::HubDefinitions;
 use super::plan::Plan;
 use crate::agent::start::assign_registration_token;
 
-/// The delay before changed tokens take effect. The tokens of a new revision can arrive just before its definitions, and
-/// would make the old definitions fail.
+/// The delay before changed tokens take effect. The tokens of a new revision can arrive just before that revision's
+/// definitions. Without the delay, the new tokens would make the old definitions fail.
 const REPLAN_DELAY: Duration = Duration::from_millis(500);
 
 impl Plan {
@@ -28,9 +29,11 @@ impl Plan {
             }
             self.template_token = Secret(token.to_owned());
         }
-        // Without ACLs, `policyToken` renders the empty token, which applications can send like any other.
+        // Policy tokens are needed only if ACLs are enabled. Otherwise `policyToken` renders an empty token, which
+        // applications can send like any other token.
         if access.settings.enabled {
-            // The destination stays assigned, so the file of an unusable template is kept.
+            // Drop the templates that lack a policy token. Their destinations stay assigned, so their rendered files
+            // are kept.
             self.templates.retain_mut(|template| {
                 let missing = assign_policy_tokens(template, &tokens).err();
                 let is_usable = missing.is_none();
@@ -60,7 +63,7 @@ pub(super) async fn run(hub: &HubDefinitions) {
         return;
     }
     let mut changes = hub.api.access.token_changes();
-    // The tokens may have changed since the stored definitions were planned.
+    // Force an initial replan, because the tokens may have changed since the stored definitions were planned.
     changes.mark_changed();
     while changes.changed().await.is_ok() {
         sleep(REPLAN_DELAY).await;

@@ -94,7 +94,7 @@ async fn rotating_the_ca_or_revoking_a_server_requires_acl_write() {
 }
 
 #[tokio::test]
-async fn accepting_the_invitation_of_a_datacenter_requires_acl_write() {
+async fn a_wan_join_with_an_invitation_requires_acl_write() {
     let (server, root) = start_server_with_acls().await;
     let token = create_token_with_rules(&server, &root, r#"agent_prefix "" { policy = "write" }"#).await;
     let [ListenAddress::Tcp(address)] = *server.agent.http_addresses() else { panic!("it has one TCP listener") };

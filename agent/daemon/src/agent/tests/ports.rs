@@ -1,10 +1,10 @@
-//! Sends every message of ports 8300 and 8302 to a running server as each kind of caller, and compares the results with
-//! `tests/cases/ports.txt`. Also tests the limits of both ports.
+//! Tests access to ports 8300 and 8302: each kind of caller sends every message type to a running server, and the
+//! results are compared with `tests/cases/ports.txt`. Also tests the limits of both ports.
 
 use std::collections::BTreeSet;
 
 use agent_cluster::rpc::frame::{ProxyAddress, ReplyHead};
-use agent_cluster::rpc::tunnel::{ForwardOrder, TunnelTarget};
+use agent_cluster::rpc::tunnel::{PortForwardRequest, TunnelTarget};
 use agent_cluster::rpc::wire::{FrameKind, PREAMBLE, encode_header};
 use agent_cluster::rpc::{
     CallError, CatalogRequestHead, DnsHead, HttpHead, Lane, PeerIdentity, Pool, RequestHead, enroll,
@@ -129,7 +129,8 @@ async fn the_wan_port_accepts_only_the_callers_listed_in_the_port_table() {
             if !matches!(row[0], "Greeting" | "Peer") {
                 let hasty = WanCaller::connect(settings, server.wan).await.unwrap();
                 assert_eq!(send_wan(&hasty, datacenter, &token, row[0]).await, Err("disconnected".to_owned()));
-                // A rejected caller sends its message anyway.
+                // Perform the handshake but ignore its result, so that even a rejected caller goes on to send its
+                // message.
                 let _ = send_wan(&caller, datacenter, &token, handshake).await;
             }
             wrong.extend(describe_table_mismatch(&row, column, &send_wan(&caller, datacenter, &token, row[0]).await));
@@ -139,7 +140,7 @@ async fn the_wan_port_accepts_only_the_callers_listed_in_the_port_table() {
 }
 
 #[tokio::test]
-async fn serf_wan_allowed_cidrs_restricts_incoming_and_outgoing_connections() {
+async fn the_serf_wan_allowed_cidrs_setting_restricts_incoming_and_outgoing_connections() {
     let files = Files::new();
     let caller = tls_with_certificate(&files, "server.dc2.consul");
     for (range, is_allowed) in [("127.0.0.1/32", true), ("10.0.0.0/8", false)] {
@@ -227,7 +228,7 @@ async fn send_rpc(settings: &AgentTlsSettings, to: SocketAddr, name: &str) -> Re
         }
         "Tunnel.Forward" => {
             let (target, time_limit) = ("till:22".parse().unwrap(), Duration::from_secs(1));
-            let order = ForwardOrder { site: "nowhere".into(), target, time_limit, client: None };
+            let order = PortForwardRequest { site: "nowhere".into(), target, time_limit, client: None };
             pool.tunnel(to, &TunnelTarget::Forward(order), &sample_proxy_address()).await.map(drop)
         }
         "Tunnel.Peer" => {

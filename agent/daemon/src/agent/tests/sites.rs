@@ -30,7 +30,7 @@ use super::*;
 const ROOT_TOKEN: &str = "5b0e6f0a-7c1d-4e55-9a77-0c2f1d8e3b41";
 
 /// The start of an HTTP reply on the wire: variant, status, headers and length.
-type ReplyStart = (u8, u16, Vec<(String, String)>, Option<usize>);
+type HttpReplyHead = (u8, u16, Vec<(String, String)>, Option<usize>);
 
 async fn start_hub(acls: bool) -> (SecuredServer, Invitation) {
     let hub = SecuredServer::start(built_in_ca_tls(), |settings| {
@@ -107,12 +107,12 @@ impl RawSite {
 
 /// Reads the start of an HTTP reply, and returns its status.
 async fn read_reply_status(stream: &mut Box<dyn agent_runtime::env::Stream>) -> u16 {
-    let (_, status, ..): ReplyStart = split_message(&read(stream).await.unwrap()).unwrap().0;
+    let (_, status, ..): HttpReplyHead = split_message(&read(stream).await.unwrap()).unwrap().0;
     status
 }
 
 /// Stores records named `target` that contain the word `classified`.
-async fn store_classified_records(server: &SecuredServer) {
+async fn store_confidential_records(server: &SecuredServer) {
     let check = json!({"CheckID": "classified", "Name": "classified", "ServiceID": "target"});
     let service = json!({"Service": "target", "Tags": ["classified"], "Connect": {"Native": true}});
     let node = json!({"Node": "target", "Address": "classified", "Service": service, "Check": check});
@@ -120,7 +120,7 @@ async fn store_classified_records(server: &SecuredServer) {
     server.call(ROOT_TOKEN, Method::PUT, "/v1/kv/target", json!("classified")).await.unwrap();
 }
 
-async fn read_classified_records(server: &SecuredServer) -> [Value; 2] {
+async fn read_confidential_records(server: &SecuredServer) -> [Value; 2] {
     let get = async |path| server.call(ROOT_TOKEN, Method::GET, path, Value::Null).await.unwrap();
     [get("/v1/kv/?recurse").await, get("/v1/health/service/target").await]
 }
@@ -151,7 +151,7 @@ async fn try_every_route(site: &RawSite, to: &str) -> BTreeSet<String> {
 }
 
 #[tokio::test]
-async fn no_route_gives_a_site_the_data_of_its_hub_or_of_another_site() {
+async fn a_site_cannot_read_or_modify_private_data_of_the_hub_or_of_another_site_via_the_api() {
     for acls in [false, true] {
         let (hub, invitation) = start_hub(acls).await;
         let tls = AgentTlsSettings { datacenter: "other".to_owned(), ..built_in_ca_tls() };
@@ -161,8 +161,8 @@ async fn no_route_gives_a_site_the_data_of_its_hub_or_of_another_site() {
         });
         let other = other.await;
         other.api().wan.join(&invitation.to_string()).await.unwrap();
-        tokio::join!(store_classified_records(&hub), store_classified_records(&other));
-        let before = (read_classified_records(&hub).await, read_classified_records(&other).await);
+        tokio::join!(store_confidential_records(&hub), store_confidential_records(&other));
+        let before = (read_confidential_records(&hub).await, read_confidential_records(&other).await);
         let site = RawSite::join(&hub, &invitation, "shop").await;
         assert_eq!(try_every_route(&site, "other").await, BTreeSet::new());
         let policy = json!({"To": {"name": "*"}, "Rules": r#"key "unrelated" { policy = "write" }"#});
@@ -187,7 +187,7 @@ async fn no_route_gives_a_site_the_data_of_its_hub_or_of_another_site() {
         }
 
         assert_eq!(site.http("dc1", "GET", "/v1/kv/target?dc=other", &Value::Null).await.1, "No path to datacenter");
-        assert_eq!((read_classified_records(&hub).await, read_classified_records(&other).await), before);
+        assert_eq!((read_confidential_records(&hub).await, read_confidential_records(&other).await), before);
     }
 }
 
@@ -262,12 +262,12 @@ async fn a_hub_disconnects_only_the_site_that_sends_malformed_data() {
 }
 
 #[tokio::test]
-async fn response_size_is_limited_both_from_and_to_a_site() {
+async fn response_size_is_limited_in_both_directions_between_hub_and_site() {
     let (hub, invitation) = start_hub(false).await;
     let site = RawSite::join(&hub, &invitation, "shop").await;
     let announce = async {
         let mut stream = site.uplink.accept_stream().await.unwrap();
-        write::<ReplyStart>(&mut stream, &(0, 200, Vec::new(), Some(3 << 20)), &[]).await.unwrap();
+        write::<HttpReplyHead>(&mut stream, &(0, 200, Vec::new(), Some(3 << 20)), &[]).await.unwrap();
         stream.write_all(&vec![b' '; 3 << 20]).await.is_err()
     };
     assert_eq!(

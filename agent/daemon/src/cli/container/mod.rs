@@ -5,9 +5,9 @@
 //!
 //! - `agent` gets the image's directories, and the addresses of the interfaces named in the environment.
 //! - Flags without a command imply `agent`.
-//! - `CONSUL_LOCAL_CONFIG` becomes a configuration file. If that cannot be written, the agent reads the variable.
-//! - A process started as `root` makes the image's user the owner of its directories, and switches to that user.
-//! - `CONSUL_ALLOW_PRIVILEGED_PORTS` lets that user bind low ports, which only the host's network restricts.
+//! - `CONSUL_LOCAL_CONFIG` becomes a configuration file. If the file cannot be written, the agent reads the variable.
+//! - A process started as `root` gives the image's user ownership of the directories, then switches to that user.
+//! - `CONSUL_ALLOW_PRIVILEGED_PORTS` lets that user bind low ports, which are restricted only with host networking.
 
 mod ownership;
 mod privileges;
@@ -64,7 +64,7 @@ impl EntrypointPlan {
         };
         let is_agent = |word: &String| word == "agent";
         let line = match arguments.split_first() {
-            // A full command line specifies its own directories.
+            // A command line that starts with the program name specifies its own directories, so add none.
             Some((program, rest)) if matches!(program.as_str(), "consul" | "lictor") => rest.to_vec(),
             Some((first, rest)) if is_agent(first) => agent_command_line(rest, &config, &data, container)?,
             Some((flag, _)) if flag.starts_with('-') && !is_help_or_version_flag(flag) => {
@@ -79,15 +79,15 @@ impl EntrypointPlan {
         Ok(EntrypointPlan { arguments: line, file, owned, keeps_low_ports })
     }
 
-    /// Drops the privileges of `root`, and writes the configuration file. Returns the arguments, unless one of those
-    /// steps needs to re-execute the program.
+    /// Drops the privileges of `root`, and writes the configuration file. Re-executes the program if the user was
+    /// switched or the file could not be written. Otherwise returns the arguments.
     ///
     /// # Errors
     /// Switching the user or re-executing failed. The message says which.
     pub fn prepare(self) -> Result<Vec<String>, String> {
         let switches_user = !self.owned.is_empty() && rustix::process::geteuid().is_root();
         if switches_user {
-            self.take_directories();
+            self.chown_directories();
             privileges::switch_to_image_user(self.keeps_low_ports).map_err(|error| {
                 format!(
                     "could not switch to user {IMAGE_UID} ({error}): start the container with \
@@ -103,10 +103,11 @@ impl EntrypointPlan {
         Err(format!("could not start lictor: {}", reexec::reexec_with(&self.arguments, variable)))
     }
 
-    /// A failure is only a warning, because the user may have access anyway, as on a network file system.
-    fn take_directories(&self) {
+    /// Makes the image's user the owner of the directories. A failure is only a warning, because the user may have
+    /// access anyway, for example on a network file system.
+    fn chown_directories(&self) {
         for (directory, entries) in &self.owned {
-            if let Err(error) = ownership::take_directory(directory, *entries) {
+            if let Err(error) = ownership::chown_directory(directory, *entries) {
                 eprintln!(
                     "warning: could not change the owner of {} ({error}): if the agent cannot use it, run \
                      `chown -R {IMAGE_UID}:{IMAGE_GID}` on the volume",
@@ -161,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn arguments_are_interpreted_as_in_consuls_image() {
+    fn arguments_are_interpreted_as_in_the_consul_container_image() {
         const DIRECTORY_FLAGS: &str = "-data-dir=/consul/data -config-dir=/consul/config";
         for (given, expected) in [
             (&["agent", "-dev", "-client", "0.0.0.0"][..], format!("agent {DIRECTORY_FLAGS} -dev -client 0.0.0.0")),

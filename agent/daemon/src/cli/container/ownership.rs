@@ -1,7 +1,7 @@
 //! Makes the image's user the owner of the files in a volume.
 //!
-//! This runs as `root` in directories that the user can change, so it opens each entry relative to its directory, and
-//! follows no symbolic link below the top.
+//! This code runs as `root` in directories that the image's user can modify. It therefore opens each entry relative to
+//! its parent directory, and follows no symbolic link below the top directory.
 
 use std::ffi::CStr;
 use std::io;
@@ -23,19 +23,20 @@ const DIRECTORY: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::
 pub enum Entries {
     /// All of them, for a directory that the agent writes.
     All,
-    /// Those that the user could not read otherwise. The others may be the host's files, and keep their owner.
+    /// Only the entries that the image's user could not otherwise read. Readable entries may be the host's files, so
+    /// they keep their owner.
     Unreadable,
 }
 
 /// Changes the owner of `directory` and its `entries`. A missing or read-only directory is left as it is.
-pub(super) fn take_directory(directory: &Path, entries: Entries) -> io::Result<()> {
+pub(super) fn chown_directory(directory: &Path, entries: Entries) -> io::Result<()> {
     let take = || {
         let directory = open(directory, DIRECTORY, Mode::empty())?;
         let top = fstat(&directory)?;
         if top.st_uid != IMAGE_UID {
             fchown(&directory, Some(Uid::from_raw(IMAGE_UID)), Some(Gid::from_raw(IMAGE_GID)))?;
         }
-        take_entries(&directory, &top, entries, DEPTH_MAX)
+        chown_entries(&directory, &top, entries, DEPTH_MAX)
     };
     match take() {
         Ok(()) | Err(Errno::NOENT | Errno::ROFS) => Ok(()),
@@ -43,19 +44,19 @@ pub(super) fn take_directory(directory: &Path, entries: Entries) -> io::Result<(
     }
 }
 
-/// Continues after an error, and returns the first one.
-fn take_entries(directory: &OwnedFd, top: &Stat, entries: Entries, depth: usize) -> Result<(), Errno> {
+/// Changes the owner of the entries in `directory`. Continues after an error, and returns the first error.
+fn chown_entries(directory: &OwnedFd, top: &Stat, entries: Entries, depth: usize) -> Result<(), Errno> {
     let mut result = Ok(());
     for entry in Dir::read_from(directory)? {
         let entry = entry?;
         if ![c".", c".."].contains(&entry.file_name()) {
-            result = result.and(take_entry(directory, entry.file_name(), top, entries, depth));
+            result = result.and(chown_entry(directory, entry.file_name(), top, entries, depth));
         }
     }
     result
 }
 
-fn take_entry(directory: &OwnedFd, name: &CStr, top: &Stat, entries: Entries, depth: usize) -> Result<(), Errno> {
+fn chown_entry(directory: &OwnedFd, name: &CStr, top: &Stat, entries: Entries, depth: usize) -> Result<(), Errno> {
     let found = statat(directory, name, AtFlags::SYMLINK_NOFOLLOW)?;
     if found.st_dev != top.st_dev {
         return Ok(());
@@ -72,7 +73,7 @@ fn take_entry(directory: &OwnedFd, name: &CStr, top: &Stat, entries: Entries, de
         )?;
     }
     if FileType::from_raw_mode(found.st_mode) == FileType::Directory && depth > 0 {
-        take_entries(&openat(directory, name, DIRECTORY | OFlags::NOFOLLOW, Mode::empty())?, top, entries, depth - 1)?;
+        chown_entries(&openat(directory, name, DIRECTORY | OFlags::NOFOLLOW, Mode::empty())?, top, entries, depth - 1)?;
     }
     Ok(())
 }

@@ -7,10 +7,12 @@ use rustix::thread::{self, CapabilitySet, CapabilitySets};
 
 use super::{IMAGE_GID, IMAGE_UID};
 
-/// Switches the calling thread to the image's user. The caller must then execute a program, which ends other threads.
+/// Switches the calling thread to the image's user. The caller must then `exec` a program, because `exec` terminates
+/// the other threads, whose user has not changed.
 ///
-/// The groups of `--group-add` are kept, because they grant access to sockets and devices. Group 0 is not, because
-/// engines add it for `root`. With `keeps_low_ports`, the program can bind ports below 1024, if the container may.
+/// Groups from `--group-add` are kept, because they grant access to sockets and devices. Group 0 is dropped, because
+/// container engines add it for `root`. With `keeps_low_ports`, the program can bind ports below 1024, provided that
+/// the container has that capability.
 pub(super) fn switch_to_image_user(keeps_low_ports: bool) -> io::Result<()> {
     let (user, group) = (Uid::from_raw(IMAGE_UID), Gid::from_raw(IMAGE_GID));
     let low_ports = CapabilitySet::NET_BIND_SERVICE;
@@ -23,7 +25,8 @@ pub(super) fn switch_to_image_user(keeps_low_ports: bool) -> io::Result<()> {
     if keeps_low_ports {
         let only_low_ports = CapabilitySets { effective: low_ports, permitted: low_ports, inheritable: low_ports };
         thread::set_capabilities(None, only_low_ports)?;
-        // Only an ambient capability survives the execution of a file that has no capabilities of its own.
+        // Make the capability ambient, because only ambient capabilities survive an `exec` of a file without file
+        // capabilities.
         thread::configure_capability_in_ambient_set(low_ports, true)?;
     }
     Ok(())

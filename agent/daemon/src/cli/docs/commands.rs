@@ -18,12 +18,12 @@ success and 1 on failure. Flags marked \"Ignored\" are accepted for compatibilit
 pub(super) fn page(commands: &[&Command]) -> String {
     let shared = flag_table(&RequestScope::Servers.flags());
     let sections: String = commands.iter().map(|command| command_section(command, commands)).collect();
-    format!("{INTRODUCTION}\n{}\n## HTTP API options\n\n{shared}{sections}", index(commands, ""))
+    format!("{INTRODUCTION}\n{}\n## HTTP API options\n\n{shared}{sections}", command_index_table(commands, ""))
 }
 
 /// Returns an index that links to the commands directly below `group`, or to the top-level commands if `group` is
 /// empty.
-fn index(commands: &[&Command], group: &str) -> String {
+fn command_index_table(commands: &[&Command], group: &str) -> String {
     let children = commands.iter().filter(|command| command.name.rsplit_once(' ').unwrap_or_default().0 == group);
     let rows = children.map(|Command { name, synopsis, .. }| {
         [format!("[`{name}`](#lictor-{})", name.replace(' ', "-")), escape(synopsis)]
@@ -40,7 +40,7 @@ fn command_section(command: &Command, commands: &[&Command]) -> String {
         about.split("\n\n").map(|text| if text.starts_with(' ') { fenced_code_block(text) } else { escape(text) }),
     );
     if command.run.is_none() {
-        blocks.push(index(commands, name));
+        blocks.push(command_index_table(commands, name));
     }
     let shared = command.http.flags();
     let own = help::flags(command).split_off(shared.len());

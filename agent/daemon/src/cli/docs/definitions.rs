@@ -43,7 +43,8 @@ mod tests {
     /// Decodes a definition that contains the given block.
     type Decoder = fn(Value, &Defaults) -> Result<(), DecodeError>;
 
-    /// Each block with its section in the table, and the prefix of its fields in that section.
+    /// Each kind of block, as three values: its section in the table, the prefix of its fields in that section, and its
+    /// decoder.
     const BLOCKS: [(&str, &str, Decoder); 11] = [
         ("Service", "", |block, defaults| decode_services(&block, defaults).map(drop)),
         ("Service", "Ports.", |block, defaults| decode_service_with_field("Ports", &json!([block]), defaults)),
@@ -51,7 +52,8 @@ mod tests {
             decode_service_with_field("TaggedAddresses", &json!({"wan": block}), defaults)
         }),
         ("Service", "Weights.", |block, defaults| decode_service_with_field("Weights", &block, defaults)),
-        // `Connect` ignores unknown fields, so an error shows that the decoder reads the field.
+        // The decoder ignores unknown fields in `Connect`, so only an error proves that it reads a field. Therefore
+        // report a successful decode as an unknown key.
         ("Service", "Connect.", |block, defaults| match decode_service_with_field("Connect", &block, defaults) {
             Ok(()) => Err(DecodeError::UnknownKey(block.to_string())),
             error => error,
@@ -75,7 +77,8 @@ mod tests {
         decode_services(&json!({"Name": "web", field: value}), defaults).map(drop)
     }
 
-    /// Every quoted word in the decoder's source code that could be a field name. The decoder's lists are private.
+    /// Returns every quoted word in the decoder's source code that could be a field name. The test scans the source
+    /// because the decoder's lists of fields are private.
     fn candidate_field_names() -> BTreeSet<String> {
         let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../api/src/definition");
         let paths = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
@@ -111,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn every_table_row_is_complete_and_names_the_same_field_for_files_and_the_api() {
+    fn every_table_row_is_complete_and_has_matching_config_and_api_field_names() {
         for [names, kind, _, about] in table::rows(TABLE) {
             let (in_files, in_api) = names.split_once(' ').unwrap();
             assert!(in_files.replace('_', "").eq_ignore_ascii_case(in_api), "{names} are different fields");

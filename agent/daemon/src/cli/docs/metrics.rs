@@ -31,8 +31,8 @@ mod tests {
 
     use super::*;
 
-    /// A source file that contains one of these strings defines metric names. Gauges have no central table: they are
-    /// built on request.
+    /// A source file defines metric names if it contains one of these strings. `Gauge` is included because gauges are
+    /// built on request and have no central table.
     const METRIC_SOURCE_FILE_MARKERS: [&str; 4] = ["Gauge", "const COUNTERS", "\"wan.link.", "\"plugin.check."];
 
     fn collect_metric_names(path: &Path, names: &mut BTreeSet<String>) {

@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn setting_the_documented_default_changes_nothing() {
+    fn specifying_the_documented_default_is_equivalent_to_omitting_the_setting() {
         for (name, kind, default, _) in settings() {
             let Some(literal) = default.strip_prefix('`').and_then(|rest| rest.strip_suffix('`')) else { continue };
             let value = match kind {

@@ -25,7 +25,7 @@ use super::plan::Report;
 use super::rejections::rejection_warnings;
 use super::{format_site_list, invalid_directory_failure, load, releases, warn};
 
-/// The exit code of `-detailed-exitcode` if there are changes.
+/// The exit code when `-detailed-exitcode` is set and the plan has changes.
 const EXIT_CODE_HAS_CHANGES: u8 = 2;
 
 /// The maximum number of warnings of one kind.
@@ -63,7 +63,8 @@ pub fn apply(run: &mut Invocation) -> Result<(), Failure> {
     };
     request.check().map_err(|reason| Failure::new(format!("Invalid options: {reason}")))?;
     if let Some(text) = active_rollout_message(&status).filter(|_| !store_only) {
-        // The rollout may be waiting for release files that the hub has lost.
+        // The active rollout may be waiting for release files that the hub has lost. If that rollout has the same
+        // assignments as the directory, upload the files before failing.
         if let Some(rollout) = status.rollout.as_ref().filter(|_| !directory.release_files().is_empty())
             && hub.revision(rollout.to)?.assignments == directory.revision.assignments
         {
@@ -76,7 +77,8 @@ pub fn apply(run: &mut Invocation) -> Result<(), Failure> {
         return Err(Failure::new(format!("Cannot apply the directory in stages: {}", RolloutError::OnHold)));
     }
     let has_changes = validate_and_print_plan(run, &hub, &directory, request.base)?;
-    // Snapshots do not contain release files, so a restored hub needs them even if nothing has changed.
+    // Upload the release files even if the plan has no changes. Snapshots do not contain these files, so a hub lacks
+    // them after a restore.
     releases::upload_files(run, &hub, &directory)?;
     if !has_changes {
         return if ends_hold { hold::confirm(run, request.base) } else { Ok(()) };
@@ -94,7 +96,7 @@ pub fn apply(run: &mut Invocation) -> Result<(), Failure> {
     rollout::start(run, &StartRollout { revision, base, ..options })
 }
 
-/// Reads the stable revision, and compares it with `-base`.
+/// Fetches the rollout status. Fails if `-base` is set and differs from the stable revision.
 fn fetch_rollout_status(run: &Invocation, hub: &HubClient) -> Result<DeliveryStatus, Failure> {
     let status: DeliveryStatus = hub.get("reading the stable revision", "/v1/fleet/rollout")?;
     match run.flags.uint("base") {
@@ -106,9 +108,9 @@ fn fetch_rollout_status(run: &Invocation, hub: &HubClient) -> Result<DeliverySta
     }
 }
 
-/// Returns whether delivery is on hold after a restore.
+/// Prints warnings if delivery is on hold after a restore. Returns whether delivery is on hold.
 fn warn_if_on_hold(run: &mut Invocation, hub: &HubClient, directory: &Directory) -> Result<bool, Failure> {
-    let Some(hold) = hold::fetch_hold(run)? else { return Ok(false) };
+    let Some(hold) = hold::fetch_delivery_hold(run)? else { return Ok(false) };
     warn(
         run,
         "the hub was restored, so sites may not run the revision that this plan starts from: see `lictor rollout status`",
@@ -126,7 +128,7 @@ fn warn_if_on_hold(run: &mut Invocation, hub: &HubClient, directory: &Directory)
     Ok(true)
 }
 
-/// Warns if the directory gives a site other items with its restored labels than with the labels that it had before.
+/// Returns a warning if a restore has changed a site's labels in a way that changes the site's items in `directory`.
 fn lost_labels_warning(site: &HeldSite, directory: &Directory, sites: &Sites) -> Option<String> {
     let name = &site.name;
     let restored = sites.get(name).filter(|_| !site.lost_label_changes.is_empty())?;
@@ -159,7 +161,8 @@ fn warn_about_unmatched_blocks(run: &mut Invocation, directory: &Directory, site
     print_first_warnings(run, &directory.unmatched_block_warnings(sites), "blocks in total match no site");
 }
 
-/// Prints warnings up to the limit. If there are more, their number follows, and then `total`.
+/// Prints at most `WARNINGS_MAX` warnings. If there are more, also prints the number of all warnings, followed by the
+/// text `total`.
 fn print_first_warnings(run: &mut Invocation, warnings: &[impl ToString], total: &str) {
     warnings.iter().take(WARNINGS_MAX).for_each(|warning| warn(run, warning.to_string()));
     if warnings.len() > WARNINGS_MAX {
@@ -180,7 +183,7 @@ fn validate_and_print_plan(
         return Err(invalid_directory_failure(&errors));
     }
     warn_about_unmatched_blocks(run, directory, &sites);
-    if let Some(warning) = releases::old_sites_warning(hub, directory, &sites)? {
+    if let Some(warning) = releases::outdated_sites_warning(hub, directory, &sites)? {
         warn(run, warning);
     }
     let rejections = rejection_warnings(directory, &sites, &hub.site_limits()?);

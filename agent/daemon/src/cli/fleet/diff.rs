@@ -7,7 +7,8 @@ use serde_json::Value;
 pub const CONCEALED_PLACEHOLDER: &str = "(sensitive)";
 
 /// The substrings that mark a field name as secret. Such a field is concealed, with everything inside it.
-const SECRET_NAMES: [&str; 9] = ["token", "secret", "passw", "credential", "key", "auth", "header", "body", "config"];
+const SECRET_NAME_PARTS: [&str; 9] =
+    ["token", "secret", "passw", "credential", "key", "auth", "header", "body", "config"];
 
 /// The maximum number of lines to compare. The time and memory of a comparison grow with the square of the line count.
 const COMPARED_LINES_MAX: usize = 2000;
@@ -15,7 +16,7 @@ const COMPARED_LINES_MAX: usize = 2000;
 /// The number of unchanged lines that are shown around a change.
 const CONTEXT_LINES: usize = 2;
 
-/// A line of a diff. Comparisons of lines include their concealed parts.
+/// A line of a diff. Two lines are equal only if their concealed parts are also equal.
 #[derive(PartialEq)]
 struct Line {
     shown: String,
@@ -58,7 +59,7 @@ fn item_lines(kind: ItemKind, content: &[u8]) -> Option<Vec<Line>> {
 
 /// Adds a line such as `check.interval = "10s"` for each value.
 fn flatten(path: &str, value: &Value, lines: &mut Vec<Line>) {
-    let is_secret = || SECRET_NAMES.iter().any(|name| path.to_ascii_lowercase().contains(name));
+    let is_secret = || SECRET_NAME_PARTS.iter().any(|name| path.to_ascii_lowercase().contains(name));
     let line = |shown: &str| Line { shown: format!("{path} = {shown}"), concealed: value.to_string() };
     match value {
         Value::Object(fields) => {
@@ -84,7 +85,7 @@ fn conceal_url_credentials(text: &str) -> String {
         rest.split_once('?').map_or((rest, String::new()), |(rest, _)| (rest, format!("?{CONCEALED_PLACEHOLDER}")));
     match (rest.contains('@'), address.rsplit_once('@')) {
         (_, Some((_, host))) => format!("{scheme}://{CONCEALED_PLACEHOLDER}@{host}{query}"),
-        // A question mark may be part of a password.
+        // The `@` comes after a question mark, which may be part of a password, so conceal everything after the scheme.
         (true, None) => format!("{scheme}://{CONCEALED_PLACEHOLDER}"),
         (false, None) => format!("{scheme}://{address}{query}"),
     }

@@ -1,5 +1,5 @@
-//! Warns about changes to content that editors and Git make unasked, and that a diff does not show: byte order marks,
-//! UTF-16 and line endings.
+//! Warns about byte order marks, UTF-16 and changed line endings. Editors and Git make such changes without asking, and
+//! a diff does not show them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +15,7 @@ use super::hub::HubClient;
 
 const UTF8_BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
-/// Returns one warning for each kind of finding in the keys and templates that a plan adds or changes.
+/// Checks the keys and templates that a plan adds or changes. Returns one warning for each kind of encoding problem.
 pub fn encoding_warnings(hub: &HubClient, directory: &Directory, plan: &Plan) -> Result<Vec<String>, Failure> {
     let mut findings: BTreeMap<String, BTreeSet<&str>> = BTreeMap::new();
     for change in plan.changes.keys() {
@@ -24,7 +24,7 @@ pub fn encoding_warnings(hub: &HubClient, directory: &Directory, plan: &Plan) ->
         let endings = old_endings.zip(line_endings(&new)).filter(|(old, new)| old != new).map(|(old, new)| {
             format!("the line endings change from {old} to {new}, so check the editor and Git's core.autocrlf")
         });
-        for finding in unusual_encoding(&new).map(str::to_owned).into_iter().chain(endings) {
+        for finding in unusual_encoding_warning(&new).map(str::to_owned).into_iter().chain(endings) {
             findings.entry(finding).or_default().insert(&change.name);
         }
     }
@@ -45,7 +45,8 @@ fn text_of(kind: ItemKind, content: &[u8]) -> Option<Vec<u8>> {
 /// The line endings of an item before a change. `new` is the item's new text.
 fn old_line_endings(hub: &HubClient, change: &Change, new: &[u8]) -> Result<Option<&'static str>, Failure> {
     let Some(old) = change.old.filter(|_| line_endings(new).is_some()) else { return Ok(None) };
-    // If nothing else has changed, the digest is enough, even for a token that may not read the old content.
+    // Convert the new text to CRLF and to LF. If only the line endings have changed, one of the results has the digest
+    // of the old content. This test works even if the token is not authorized to read the old content.
     let unix = String::from_utf8_lossy(new).replace("\r\n", "\n");
     let converted = [unix.replace('\n', "\r\n"), unix].into_iter().find(|text| BlobRef::of(text.as_bytes()) == old);
     let text = match converted {
@@ -59,7 +60,8 @@ fn is_binary_control(character: char) -> bool {
     character.is_control() && !character.is_ascii_whitespace()
 }
 
-/// Names the line endings of text in UTF-8 or a single-byte encoding. `None` for one line, and for binary content.
+/// Returns the name of the line ending style, such as `LF`, for text in UTF-8 or a single-byte encoding. Returns `None`
+/// if the content has no line break or is binary.
 fn line_endings(content: &[u8]) -> Option<&'static str> {
     let text = String::from_utf8_lossy(content);
     let pairs = text.matches("\r\n").count();
@@ -73,7 +75,7 @@ fn line_endings(content: &[u8]) -> Option<&'static str> {
     }
 }
 
-fn unusual_encoding(content: &[u8]) -> Option<&'static str> {
+fn unusual_encoding_warning(content: &[u8]) -> Option<&'static str> {
     if content.starts_with(UTF8_BYTE_ORDER_MARK) {
         return Some(
             "the value starts with a byte order mark, which the sites receive too: save the file as UTF-8 without one",
@@ -82,7 +84,8 @@ fn unusual_encoding(content: &[u8]) -> Option<&'static str> {
     is_utf16(content).then_some("the value is UTF-16 text, which the sites receive unconverted: save the file as UTF-8")
 }
 
-/// Whether content is UTF-16 text. Without a byte order mark, only mostly ASCII text can be told from binary data.
+/// Whether `content` is UTF-16 text. Text without a byte order mark can be distinguished from binary data only if most
+/// of its characters are ASCII.
 fn is_utf16(content: &[u8]) -> bool {
     let has_mark = matches!(content, [0xff, 0xfe, ..] | [0xfe, 0xff, ..]);
     let is_mostly_ascii = content.iter().filter(|byte| **byte == 0).count() * 3 > content.len();
@@ -105,7 +108,7 @@ mod tests {
     #[test]
     fn no_unusual_encoding_is_reported_for_binary_content_or_plain_text() {
         for content in [&b""[..], b"a\r\n", b"\0\x01\0\0\0\x0c", b"\x89PNG\r\n\x1a\n\0\0\0\r", b"\0\0", b"K\xfcche"] {
-            assert_eq!(unusual_encoding(content), None, "{content:?}");
+            assert_eq!(unusual_encoding_warning(content), None, "{content:?}");
         }
     }
 

@@ -29,16 +29,17 @@ const ATTEMPTS_MAX: u32 = 20;
 /// The backoff after a failure.
 const BACKOFF: Duration = Duration::from_secs(1);
 
-/// The maximum number of rounds for storing a revision. A revision normally takes three: for its manifest, its content
-/// and its header. More rounds are needed if a concurrent apply deletes the uploaded blobs.
+/// The maximum number of upload rounds for storing a revision. A revision normally takes three rounds: one each for its
+/// manifest, its content and its header. More rounds are needed if a concurrent apply deletes the uploaded blobs.
 const UPLOAD_ROUNDS_MAX: u32 = 10;
 
 /// A client of the hub.
 pub struct HubClient {
     client: Client,
-    /// Whether a request has succeeded. Until then, an error probably means a wrong address or setting.
+    /// Whether any request has succeeded yet. An error before the first success probably means a wrong address or
+    /// setting.
     has_responded: Cell<bool>,
-    /// The content that has been requested; `None` if the token may not read it.
+    /// A cache of downloaded content. An entry is `None` if the token may not read that content.
     contents: RefCell<BTreeMap<BlobRef, Option<Vec<u8>>>>,
 }
 
@@ -72,8 +73,8 @@ impl HubClient {
         self.get(&format!("reading revision {id}"), &format!("/v1/fleet/revision/{id}"))
     }
 
-    /// Parses the placeholders of a stored revision, as far as the token may read them. `local` returns content that
-    /// need not be downloaded.
+    /// Parses the placeholders in the items of a stored revision. Skips the items that the token may not read. `local`
+    /// returns content that is available locally and so need not be downloaded.
     pub fn load_patterns<'a>(
         &self,
         revision: &mut Revision,
@@ -87,7 +88,7 @@ impl HubClient {
         Ok(())
     }
 
-    /// The limits that the sites have reported. A hub of version 0.7 has none.
+    /// Fetches the limits that the sites have reported. Returns an empty list if the hub runs version 0.7.
     pub fn site_limits(&self) -> Result<Vec<LimitGroup>, Failure> {
         match self.send(&Call::get("/v1/sites/limits")).and_then(|response| response.json()) {
             Err(error) if error.status() == Some(404) => Ok(Vec::new()),
@@ -103,7 +104,7 @@ impl HubClient {
     }
 
     /// The sites whose last report comes from version 0.7.
-    pub fn sites_of_version_0_7(&self) -> Result<Vec<String>, Failure> {
+    pub fn sites_running_version_0_7(&self) -> Result<Vec<String>, Failure> {
         let all: Vec<SiteDetails> = self.get("listing the sites", "/v1/sites")?;
         let old = all.into_iter().filter(|site| site.report.as_ref().is_some_and(|report| !report.can_revert));
         Ok(old.map(|site| site.name).collect())
@@ -163,7 +164,7 @@ impl HubClient {
                 ));
             }
             match self.upload(&uploads) {
-                // The next round frees storage, or restarts a damaged upload.
+                // Retry, because the next round frees storage or restarts a damaged upload.
                 Err(error) if error.status() == Some(409) => run.eprint_line(&format!("Retrying: {error}")),
                 result => result.map_err(|error| request_failure("uploading the revision", &error))?,
             }

@@ -183,7 +183,8 @@ fn load(run: &mut Invocation) -> Result<Directory, Failure> {
     Ok(directory)
 }
 
-/// Fails if a script has a syntax error. Only warns if this machine lacks the plugin, because only the sites need it.
+/// Fails if a script has a syntax error. If this machine lacks the script plugin, prints a warning instead of failing,
+/// because only the sites need the plugin.
 fn check_script_syntax(run: &mut Invocation, directory: &Directory) -> Result<(), Failure> {
     if directory.scripts.is_empty() {
         return Ok(());

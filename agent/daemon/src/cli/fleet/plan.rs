@@ -90,7 +90,8 @@ impl<'a> Report<'a> {
         }
     }
 
-    /// The content of the changed item at a site, if `revision` gives it placeholders there.
+    /// Returns the expanded content of the changed item at `site`. `None` unless the item that `revision` assigns to
+    /// the site has placeholders.
     fn expanded_content(&self, revision: &Revision, change: &Change, site: &str) -> Option<Vec<u8>> {
         let labels = self.sites.get(site)?;
         let items = revision.expanded_items(&revision.matching_assignment_positions(site, labels));
@@ -98,7 +99,7 @@ impl<'a> Report<'a> {
         item.expand(SiteValues { name: site, labels }).ok()
     }
 
-    /// Describes the new content. Placeholders are expanded for the site `example`.
+    /// Describes the new content. `example` names the site whose values replace the placeholders.
     fn change_detail_lines(&self, change: &Change, example: &str) -> Result<Vec<String>, Failure> {
         if change.new.is_none() && part_of_item(change.kind, &change.name).is_some() {
             let warning = "Warning: nodes that have confirmed this release keep it, and report a problem. To keep a release \

@@ -18,7 +18,7 @@ type ItemName<'a> = (ItemKind, &'a str);
 
 /// The sites that would reject items for one reason.
 struct Rejection<'a> {
-    /// One of the items.
+    /// One of the rejected items.
     example: ItemName<'a>,
     sites: BTreeSet<&'a str>,
 }
@@ -27,7 +27,7 @@ struct Rejection<'a> {
 pub fn rejection_warnings(directory: &Directory, sites: &Sites, groups: &[LimitGroup]) -> Vec<String> {
     let mut rejections = BTreeMap::new();
     let reported: BTreeSet<&String> = groups.iter().flat_map(|group| &group.sites).collect();
-    // A site that reports no limits still rejects a definition that its labels make invalid.
+    // Also validate the sites that report no limits, because a site's labels can still make a definition invalid.
     let others = sites.keys().filter(|name| !reported.contains(name)).cloned().collect();
     let others = LimitGroup { limits: Arc::default(), sites: others };
     for group in groups.iter().chain([&others]) {
@@ -48,12 +48,13 @@ pub fn rejection_warnings(directory: &Directory, sites: &Sites, groups: &[LimitG
 struct Validator<'a> {
     directory: &'a Directory,
     limits: SiteLimits,
-    /// The rejected items without placeholders, by the position of their assignment and by reason.
+    /// A cache of the rejected items that have no placeholders, keyed by the position of their assignment and then by
+    /// the reason for rejection.
     known: BTreeMap<usize, BTreeMap<String, Vec<ItemName<'a>>>>,
 }
 
 impl<'a> Validator<'a> {
-    /// The reasons why a site rejects items, each with one such item.
+    /// Returns the reasons why a site rejects items. Each reason comes with an example of a rejected item.
     fn rejected_items(&mut self, site: SiteValues<'_>) -> Vec<(String, ItemName<'a>)> {
         let (directory, mut rejected) = (self.directory, Vec::new());
         let assignments = &directory.revision.assignments;
@@ -61,7 +62,7 @@ impl<'a> Validator<'a> {
         for (index, &position) in selection.iter().enumerate() {
             let later_items = || selection[index + 1..].iter().flat_map(|later| &assignments[*later].items);
             let is_delivered = |name: &ItemName| later_items().all(|item| (item.kind, item.name.as_str()) != *name);
-            let validate = || rejected_stored_items(directory, &self.limits, &assignments[position]);
+            let validate = || rejected_unexpanded_items(directory, &self.limits, &assignments[position]);
             for (reason, items) in &*self.known.entry(position).or_insert_with(validate) {
                 rejected.extend(items.iter().copied().find(is_delivered).map(|item| (reason.clone(), item)));
             }
@@ -76,7 +77,7 @@ impl<'a> Validator<'a> {
     }
 }
 
-fn rejected_stored_items<'a>(
+fn rejected_unexpanded_items<'a>(
     directory: &Directory,
     limits: &SiteLimits,
     assignment: &'a Assignment,

@@ -14,14 +14,14 @@ use agent_core::fleet::desired::Assignment;
 use agent_core::fleet::desired::check::Sites;
 use agent_core::fleet::desired::plan::Plan;
 use agent_core::fleet::release::transfer::{CHUNK_BYTES, part_of_item};
-use agent_core::fleet::release::{Manifest, Part, ReleaseFile, SignedRelease, timeout_for_servers};
+use agent_core::fleet::release::{Manifest, Part, ReleaseFile, SignedRelease, rolling_restart_timeout_min};
 
 use super::directory::Directory;
 use super::hub::HubClient;
 use super::{format_count, format_site_list};
 
-/// How many times the chunks of a file may be sent. An upload starts again when a server has lost or discarded its
-/// copy.
+/// The maximum number of times that a file's chunks are sent. An upload restarts when a server has lost or discarded
+/// its copy of the file.
 const UPLOAD_PASSES_MAX: u64 = 3;
 
 fn parse_manifest(content: &[u8]) -> Option<Manifest> {
@@ -37,10 +37,12 @@ pub fn summary_lines(part: Part, old: Option<&[u8]>, new: &[u8]) -> Option<Vec<S
     match part {
         Part::Agent => lines.extend(new.builds.iter().map(|(platform, build)| {
             let files: Vec<&ReleaseFile> = build.plugins.values().chain([&build.binary]).collect();
-            format!("lictor {} for {platform}: {}", new.version, format_download(&files))
+            format!("lictor {} for {platform}: {}", new.version, format_download_size(&files))
         })),
         Part::Config => {
-            lines.extend(new.config.iter().map(|file| format!("{}: {}", part.description(), format_download(&[file]))));
+            lines.extend(
+                new.config.iter().map(|file| format!("{}: {}", part.description(), format_download_size(&[file]))),
+            );
         }
     }
     if old.is_some_and(|old| old.sequence >= new.sequence && old != new) {
@@ -49,7 +51,7 @@ pub fn summary_lines(part: Part, old: Option<&[u8]>, new: &[u8]) -> Option<Vec<S
     Some(lines)
 }
 
-fn format_download(files: &[&ReleaseFile]) -> String {
+fn format_download_size(files: &[&ReleaseFile]) -> String {
     let bytes = |has_base: bool| -> u64 {
         files.iter().filter_map(|file| file.smallest_package(|_| has_base)).map(|package| package.blob.size).sum()
     };
@@ -60,13 +62,17 @@ fn format_download(files: &[&ReleaseFile]) -> String {
 }
 
 /// Returns a warning if the directory assigns a release to sites of version 0.7.
-pub fn old_sites_warning(hub: &HubClient, directory: &Directory, sites: &Sites) -> Result<Option<String>, Failure> {
+pub fn outdated_sites_warning(
+    hub: &HubClient,
+    directory: &Directory,
+    sites: &Sites,
+) -> Result<Option<String>, Failure> {
     let has_release = |it: &&Assignment| it.items.iter().any(|item| part_of_item(item.kind, &item.name).is_some());
     let assignments: Vec<&Assignment> = directory.revision.assignments.iter().filter(has_release).collect();
     if assignments.is_empty() {
         return Ok(None);
     }
-    let old = hub.sites_of_version_0_7()?;
+    let old = hub.sites_running_version_0_7()?;
     let is_selected =
         |name: &&str| sites.get(*name).is_some_and(|labels| assignments.iter().any(|it| it.selects(name, labels)));
     let selected: BTreeSet<&str> = old.iter().map(String::as_str).filter(is_selected).collect();
@@ -79,17 +85,17 @@ pub fn old_sites_warning(hub: &HubClient, directory: &Directory, sites: &Sites) 
     }))
 }
 
-/// Returns a warning if a plan delivers a release, and `timeout` is too short for a site with several servers. The hub
-/// does not know how many servers a site has.
+/// Returns a warning if a plan delivers a release and `timeout` is too short for a site with several servers. The check
+/// assumes such a site, because the hub does not know how many servers each site has.
 pub fn short_timeout_warning(plan: &Plan, timeout: &str) -> Option<String> {
     let mut delivered = plan.changes.iter().filter(|(change, sites)| change.new.is_some() && sites.count > 0);
     delivered.find(|(change, _)| part_of_item(change.kind, &change.name).is_some())?;
     let limit = Duration::from_millis(parse_ms(timeout).ok()?);
-    let servers = [3, 5].into_iter().find(|servers| limit < timeout_for_servers(*servers))?;
+    let servers = [3, 5].into_iter().find(|servers| limit < rolling_restart_timeout_min(*servers))?;
     Some(format!(
         "-timeout={timeout} may be too short for a site with {servers} servers, which restart for a release one after \
          the other: allow {}m, plus the time for the download",
-        timeout_for_servers(servers).as_secs() / 60
+        rolling_restart_timeout_min(servers).as_secs() / 60
     ))
 }
 
@@ -131,7 +137,8 @@ pub(super) mod tests {
 
     use super::*;
 
-    /// A manifest with the downloads `whole binary`, `delta` and `fragment`.
+    /// Returns a manifest with three downloadable files, whose contents are the strings `whole binary`, `delta` and
+    /// `fragment`.
     pub fn sample_manifest(sequence: u64) -> Manifest {
         let package = |content: &[u8], encoding, base| Package { blob: BlobRef::of(content), encoding, base };
         let file = |packages| ReleaseFile { content: BlobRef::of(b"content"), packages };
@@ -148,7 +155,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_timeout_that_is_too_short_for_a_release_gets_a_warning() {
+    fn a_warning_is_given_if_the_timeout_is_too_short_for_a_release() {
         let warning = |name: &str, timeout: &str| {
             let change = Change { kind: ItemKind::Key, name: name.into(), old: None, new: Some(BlobRef::of(b"new")) };
             let changes = [(change, AffectedSites { count: 1, example: "shop".into() })].into();
@@ -163,7 +170,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_plan_summarizes_a_release_and_warns_about_an_older_one() {
+    fn a_plan_summarizes_the_release_and_warns_about_a_downgrade() {
         let [first, second] = [1, 2].map(|it| SignedRelease::sign(&sample_manifest(it), &[]).unwrap().into_bytes());
         assert_eq!(
             summary_lines(Part::Agent, Some(&first[..]), &second).unwrap(),

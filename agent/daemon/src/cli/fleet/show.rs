@@ -17,7 +17,7 @@ use super::hub::HubClient;
 use super::{printable, single_positional_argument, warn};
 
 /// Prints `value` or the table, as `-format` selects.
-fn print(run: &mut Invocation, value: &Value, title: &str, rows: &[Vec<String>]) -> Result<(), Failure> {
+fn print_table_or_json(run: &mut Invocation, value: &Value, title: &str, rows: &[Vec<String>]) -> Result<(), Failure> {
     let cells = |row: &Vec<String>| row.iter().map(|cell| printable(cell)).collect();
     let text = match run.flags.last("format").unwrap_or("pretty") {
         "pretty" => format!("{title}{}", format_columns(&rows.iter().map(cells).collect::<Vec<_>>())),
@@ -45,7 +45,7 @@ pub fn list_revisions(run: &mut Invocation) -> Result<(), Failure> {
         fields["Status"] = status.into();
         listed.push(fields);
     }
-    print(run, &listed.into(), "", &rows)
+    print_table_or_json(run, &listed.into(), "", &rows)
 }
 
 /// The fields of a site that determine its bundle.
@@ -57,7 +57,8 @@ struct SiteBundleInputs {
     desired_revision: Option<RevisionId>,
 }
 
-/// Returns a site's bundle with its placeholders expanded, unless the token may not read them.
+/// Returns a site's bundle with its placeholders expanded. If the token may not read the stored content, prints a
+/// warning and leaves the placeholders unexpanded.
 fn expanded_bundle(run: &mut Invocation, revision: &Revision, site: SiteValues<'_>) -> Result<Bundle, Failure> {
     match revision.expanded_bundle(site) {
         Ok((bundle, _)) => Ok(bundle),
@@ -95,5 +96,5 @@ pub fn show_site(run: &mut Invocation) -> Result<(), Failure> {
         rows.push(vec![kind.name().to_owned(), name, content.size.to_string(), source]);
     }
     let value = json!({"Site": site.name, "Revision": id, "Items": items});
-    print(run, &value, &format!("Revision {id} for site {}:\n\n", site.name), &rows)
+    print_table_or_json(run, &value, &format!("Revision {id} for site {}:\n\n", site.name), &rows)
 }

@@ -11,14 +11,14 @@ use serde::{Deserialize, Serialize};
 
 use super::error::InitError;
 use super::plan::{Options, Plan, SERVICE_CONFIG_DIR};
-use super::render::{File, MAIN_FILE, OWN_FILES};
+use super::render::{File, GENERATED_FILES, MAIN_FILE};
 use crate::config::{self, Config};
 
 /// The file in the data directory that holds the [`Record`].
 const RECORD_FILE: &str = "init.json";
 
 /// The entries of a data directory that show that an agent has run there.
-const AGENT_ENTRIES: [&str; 2] = ["raft", "node-id"];
+const AGENT_DATA_DIR_ENTRIES: [&str; 2] = ["raft", "node-id"];
 
 /// The subdirectories of the data directory in which enrollment stores credentials.
 const CREDENTIAL_DIRECTORIES: [&str; 2] = ["tls", "serf"];
@@ -26,7 +26,8 @@ const CREDENTIAL_DIRECTORIES: [&str; 2] = ["tls", "serf"];
 /// The user and group of the packaged services.
 const SERVICE_ACCOUNT: &str = "lictor";
 
-/// The request that the credentials in a data directory belong to. It lets a repeated `init` continue.
+/// Identifies the `init` request that obtained the credentials in a data directory. With this record, a repeated `init`
+/// can resume an interrupted run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Record {
@@ -60,7 +61,7 @@ pub(super) fn load_initialized(options: &Options) -> Result<InitializedHost, Ini
     Ok(InitializedHost { config_dir: options.config_dir.clone(), data_dir, config })
 }
 
-/// Returns the host if an earlier `init` has finished, and agrees with `options`.
+/// Returns the host if an earlier `init` has finished. Fails if that host's settings conflict with `options`.
 pub(super) fn find_initialized(options: &Options) -> Result<Option<InitializedHost>, InitError> {
     let file = options.config_dir.join(MAIN_FILE);
     if !file.exists() {
@@ -83,9 +84,9 @@ pub(super) fn find_initialized(options: &Options) -> Result<Option<InitializedHo
     }
 }
 
-/// The user and group that run the agent, if they are not the caller's.
+/// Returns the user ID and group ID under which the agent runs, or `None` if the agent runs under the caller's account.
 pub(super) fn service_account(config_dir: &Path) -> Option<(u32, u32)> {
-    // The service manager of OpenWrt runs the agent as root, and has no such account.
+    // The account may not exist. OpenWrt has none, because its service manager runs the agent as root.
     let ids = look_up_user_id(SERVICE_ACCOUNT).ok().flatten().zip(look_up_group_id(SERVICE_ACCOUNT).ok().flatten());
     ids.filter(|_| rustix::process::geteuid().is_root() && config_dir == Path::new(SERVICE_CONFIG_DIR))
 }
@@ -103,14 +104,15 @@ pub(super) struct Transaction {
 }
 
 impl Transaction {
-    /// Claims the directories and stages the files, so that an unwritable disk fails before an invitation is used up.
+    /// Claims the directories and stages the files. This step precedes enrollment, so that an unwritable disk makes
+    /// `init` fail before it uses up an invitation.
     pub(super) fn begin(plan: &Plan, files: &[File]) -> Result<Transaction, InitError> {
         let (config_dir, data_dir) = (plan.config_dir.clone(), plan.data_dir.clone());
         let mut transaction =
             Transaction { config_dir, data_dir, created: Vec::new(), lock: None, discards_credentials: false };
         transaction.create_directory(&plan.config_dir, 0o750)?;
         let lock = fs::File::open(&plan.config_dir).map_err(InitError::writing(&plan.config_dir))?;
-        // Another `init` may have finished since this one looked for its result.
+        // Check for the main file again, because another `init` may have finished since the first check.
         if matches!(lock.try_lock(), Err(fs::TryLockError::WouldBlock)) || plan.config_dir.join(MAIN_FILE).exists() {
             return Err(InitError::Locked(plan.config_dir.clone()));
         }
@@ -124,23 +126,24 @@ impl Transaction {
         Ok(transaction)
     }
 
-    /// Keeps the credentials after a failure, because the inviter may know them.
+    /// Keeps the credentials even if `init` fails later, because the cluster that issued the invitation may already
+    /// know them.
     pub(super) fn keep_credentials(&mut self) {
         self.discards_credentials = false;
     }
 
-    /// Gives the files to the agent's user, and then makes them take effect.
+    /// Makes the agent's user the owner of the files, and then renames the staged files to their final names.
     pub(super) fn commit(mut self, plan: &Plan, files: &[File]) -> Result<(), InitError> {
         self.keep_credentials();
         self.stage(files)?;
         if let Some(account) = service_account(&self.config_dir) {
-            self.give_to(account, plan, files)?;
+            self.change_owner(account, plan, files)?;
         }
-        // The main file is the first of the list, and must be the last to appear.
-        for name in OWN_FILES.into_iter().rev() {
+        // Iterate in reverse, because the main file is first in the list but must be created last.
+        for name in GENERATED_FILES.into_iter().rev() {
             let path = self.config_dir.join(name);
             let changed = match files.iter().any(|file| file.name == name) {
-                true => fs::rename(self.staged(name), &path).and_then(|()| sync(&self.config_dir)),
+                true => fs::rename(self.staged_path(name), &path).and_then(|()| sync(&self.config_dir)),
                 false => remove_durably(&path),
             };
             changed.map_err(InitError::writing(&path))?;
@@ -155,7 +158,7 @@ impl Transaction {
             let mode = if directory == path { mode } else { 0o755 };
             DirBuilder::new().mode(mode).create(directory).map_err(InitError::writing(directory))?;
             self.created.push(directory.to_owned());
-            // The mode must not depend on the caller's umask.
+            // Set the mode explicitly, so that it does not depend on the caller's umask.
             fs::set_permissions(directory, fs::Permissions::from_mode(mode))
                 .and_then(|()| sync(directory.parent().unwrap_or(directory)))
                 .map_err(InitError::writing(directory))?;
@@ -163,11 +166,12 @@ impl Transaction {
         Ok(())
     }
 
-    /// Keeps the credentials of an interrupted run with the same request, and removes those of any other.
+    /// Claims the data directory. Credentials from an interrupted run are kept if that run had the same request, and
+    /// removed otherwise.
     fn claim_data_dir(&mut self, plan: &Plan) -> Result<(), InitError> {
         let earlier = Record::read(&self.data_dir)?;
         let has_any = |names: &[&str]| names.iter().any(|name| self.data_dir.join(name).exists());
-        if has_any(&AGENT_ENTRIES) || earlier.is_none() && has_any(&CREDENTIAL_DIRECTORIES) {
+        if has_any(&AGENT_DATA_DIR_ENTRIES) || earlier.is_none() && has_any(&CREDENTIAL_DIRECTORIES) {
             return Err(InitError::ForeignData(self.data_dir.clone()));
         }
         let record = Record {
@@ -187,27 +191,27 @@ impl Transaction {
     fn remove_credentials(&self) -> io::Result<()> {
         let directories = CREDENTIAL_DIRECTORIES.map(|name| self.data_dir.join(name));
         directories.iter().filter(|directory| directory.exists()).try_for_each(fs::remove_dir_all)?;
-        // `replace_secret` leaves its temporary file on a full disk.
+        // Also remove the temporary file that `replace_secret` leaves behind if the disk is full.
         remove_durably(&self.data_dir.join(RECORD_FILE).with_added_extension("tmp"))?;
         remove_durably(&self.data_dir.join(RECORD_FILE))
     }
 
-    fn staged(&self, name: &str) -> PathBuf {
+    fn staged_path(&self, name: &str) -> PathBuf {
         self.config_dir.join(name).with_added_extension("new")
     }
 
     fn stage(&self, files: &[File]) -> Result<(), InitError> {
-        let write = |file: &File| replace_secret(&self.staged(file.name), file.text.as_bytes());
+        let write = |file: &File| replace_secret(&self.staged_path(file.name), file.text.as_bytes());
         files.iter().try_for_each(write).map_err(InitError::writing(&self.config_dir))?;
         let readable = fs::Permissions::from_mode(0o640);
-        fs::set_permissions(self.staged(MAIN_FILE), readable).map_err(InitError::writing(&self.config_dir))
+        fs::set_permissions(self.staged_path(MAIN_FILE), readable).map_err(InitError::writing(&self.config_dir))
     }
 
-    fn give_to(&self, (user, group): (u32, u32), plan: &Plan, files: &[File]) -> Result<(), InitError> {
+    fn change_owner(&self, (user, group): (u32, u32), plan: &Plan, files: &[File]) -> Result<(), InitError> {
         let change = |path: &Path, user| lchown(path, user, Some(group)).map_err(InitError::writing(path));
         change(&self.config_dir.canonicalize().map_err(InitError::writing(&self.config_dir))?, None)?;
         for file in files.iter().filter(|file| file.name.ends_with(".hcl")) {
-            change(&self.staged(file.name), (file.name != MAIN_FILE).then_some(user))?;
+            change(&self.staged_path(file.name), (file.name != MAIN_FILE).then_some(user))?;
         }
         let template_dir = plan.kind.is_at_site().then(|| plan.template_dir());
         for directory in template_dir.iter().chain([&self.data_dir]) {
@@ -224,9 +228,9 @@ impl Drop for Transaction {
         if self.discards_credentials {
             let _ = self.remove_credentials();
         }
-        for name in OWN_FILES.iter().filter(|_| self.lock.is_some()) {
-            let _ = fs::remove_file(self.staged(name).with_added_extension("tmp"));
-            let _ = fs::remove_file(self.staged(name));
+        for name in GENERATED_FILES.iter().filter(|_| self.lock.is_some()) {
+            let _ = fs::remove_file(self.staged_path(name).with_added_extension("tmp"));
+            let _ = fs::remove_file(self.staged_path(name));
         }
         for directory in self.created.iter().rev() {
             let _ = fs::remove_dir(directory);
@@ -248,8 +252,8 @@ fn change_owner_of_tree(path: &Path, user: u32, group: u32) -> io::Result<()> {
     if kind.is_dir() || kind.is_file() { sync(path) } else { Ok(()) }
 }
 
-/// Removes a file with a secret, and then overwrites its blocks. A power cut therefore leaves no file of zeros. A pipe or
-/// a device, such as `/dev/stdin`, is left alone.
+/// Unlinks a file that contains a secret, and then overwrites its blocks. Unlinking comes first so that a power cut
+/// cannot leave a file full of zeros. A pipe or a device, such as `/dev/stdin`, is left alone.
 pub(super) fn erase(path: &Path) -> io::Result<()> {
     let erase = || {
         if !fs::symlink_metadata(path).is_ok_and(|found| found.is_file()) {
@@ -258,7 +262,8 @@ pub(super) fn erase(path: &Path) -> io::Result<()> {
         let file = fs::OpenOptions::new().write(true).open(path);
         fs::remove_file(path).and_then(|()| sync(path.parent().unwrap_or(path)))?;
         let mut file = file?;
-        // Another name of the file, as in a copy made with hard links, belongs to another host.
+        // Overwrite the content only if no other hard link to the file remains. A remaining link belongs to another
+        // host, for example after the directory was copied with hard links.
         let found = file.metadata()?;
         if std::os::unix::fs::MetadataExt::nlink(&found) == 0 {
             file.write_all(&vec![0; usize::try_from(found.len()).map_err(io::Error::other)?])?;

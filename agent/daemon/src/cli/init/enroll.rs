@@ -58,7 +58,7 @@ fn create_ca(env: &Env, plan: &Plan) -> Result<FirstServer, InitError> {
 
 async fn join_cluster(env: &Env, plan: &Plan, config: &Config, invitation: &Invitation) -> Result<(), InitError> {
     let file = CertificateFile::for_agent(&plan.data_dir);
-    // An interrupted run has already used up the invitation.
+    // If the certificate exists, an interrupted run has already used up the invitation.
     if matches!(file.load(), Ok(Some(_))) {
         return Ok(());
     }

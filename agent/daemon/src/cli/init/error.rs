@@ -93,12 +93,12 @@ pub(super) enum InitError {
 }
 
 impl InitError {
-    /// Returns a function that converts the error of a read from `path`.
+    /// Returns a function that converts an I/O error from reading `path` into an `InitError`.
     pub(super) fn reading(path: &Path) -> impl Fn(io::Error) -> InitError {
         move |error| InitError::Read { path: path.to_owned(), error }
     }
 
-    /// Returns a function that converts the error of a write to `path`.
+    /// Returns a function that converts an I/O error from writing `path` into an `InitError`.
     pub(super) fn writing(path: &Path) -> impl Fn(io::Error) -> InitError {
         move |error| InitError::Write { path: path.to_owned(), error }
     }

@@ -1,7 +1,7 @@
 //! `init`: prepares this host as a secure server, client agent or site.
 //!
-//! The steps are ordered so that a failure or a power cut leaves either a complete host, or one on which the same command
-//! can run again:
+//! The steps run in the following order, so that after a failure or a power cut either the host is fully initialized or
+//! the same command can be run again:
 //!
 //! 1. `plan` checks the flags, the invitation and the existing configuration, and writes nothing.
 //! 2. `directories` claims the two directories and stages the files that `render` produces.
@@ -97,7 +97,8 @@ fn initialize_and_start(invocation: &mut Invocation) -> Result<(), InitError> {
         }
     };
     invocation.print_line(&next_steps::summary(&host, enrollment.is_some()));
-    // The first-boot service repeats this command only while the invitation exists, so enable the agent first.
+    // Enable the agent before erasing the invitation, because the first-boot service repeats this command only while
+    // the invitation exists.
     if options.starts {
         invocation.print_line(&service::start(&host)?);
     }

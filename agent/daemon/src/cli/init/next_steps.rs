@@ -28,12 +28,12 @@ pub(super) fn summary(host: &InitializedHost, is_new: bool) -> String {
 /// Lists the commands to run next. `awaited_fingerprint` identifies this device if it needs approval.
 pub(super) fn instructions(host: &InitializedHost, is_started: bool, awaited_fingerprint: Option<&str>) -> String {
     let (node, site) = (&host.config.identity.node_name, &host.config.identity.datacenter);
-    let export = |file: &str| format!("export CONSUL_HTTP_TOKEN_FILE={}", shell_word(&host.config_dir.join(file)));
+    let export = |file: &str| format!("export CONSUL_HTTP_TOKEN_FILE={}", shell_quote(&host.config_dir.join(file)));
     let mut steps: Vec<(String, Vec<String>)> = Vec::new();
     if !is_started {
         let mut commands: Vec<String> = Manager::of(host).commands().iter().map(|words| words.join(" ")).collect();
         if commands.is_empty() {
-            commands.push(format!("lictor agent -config-dir={}", shell_word(&host.config_dir)));
+            commands.push(format!("lictor agent -config-dir={}", shell_quote(&host.config_dir)));
         }
         steps.push(("Start the agent:".to_owned(), commands));
     }
@@ -70,7 +70,8 @@ pub(super) fn instructions(host: &InitializedHost, is_started: bool, awaited_fin
         let token = if is_site_server { MANAGEMENT_TOKEN_FILE } else { AGENT_TOKEN_FILE };
         steps.push(("To check this agent:".to_owned(), vec![export(token), "lictor doctor".to_owned()]));
     }
-    // `init` gives a template directory to every node of a site, and to no other node.
+    // Check the template directories to detect a node of a site, because `init` configures a template directory on
+    // every such node and on no other.
     if !host.config.fleet.template_directories.is_empty() && host.config.release_keys.is_empty() {
         steps.push((
             "To permit signed updates from the hub, pin the public key from `lictor release keygen`:".to_owned(),
@@ -81,7 +82,7 @@ pub(super) fn instructions(host: &InitializedHost, is_started: bool, awaited_fin
     paragraphs.collect::<Vec<_>>().join("\n")
 }
 
-fn shell_word(path: &std::path::Path) -> String {
+fn shell_quote(path: &std::path::Path) -> String {
     let text = path.to_string_lossy();
     match text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/._-".contains(&byte)) {
         true => text.into_owned(),

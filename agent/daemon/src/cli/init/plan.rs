@@ -5,14 +5,14 @@ use std::path::{Path, PathBuf};
 
 use agent_compat::goflag::ParsedFlags;
 use agent_core::ca::enrollment::check_node_name;
-use agent_core::ca::invitation::{Invitation, Invitee, Membership, check_can_be_site_of};
+use agent_core::ca::invitation::{Invitation, Invitee, Membership, check_site_eligibility};
 use agent_core::fleet::release::ReleaseKey;
 use agent_runtime::durable_file::read_bounded;
 use agent_runtime::env::hostname;
 use agent_runtime::host_memory;
 
 use super::error::InitError;
-use super::render::{File, OWN_FILES};
+use super::render::{File, GENERATED_FILES};
 use crate::config::{self, Config};
 
 /// The directory that the packaged services read.
@@ -20,8 +20,8 @@ pub(super) const SERVICE_CONFIG_DIR: &str = "/etc/lictor.d";
 
 const DATA_DIR_DEFAULT: &str = "/var/lib/lictor";
 
-/// The largest memory size that gets the `edge` profile.
-const SMALL_HOST_BYTES_MAX: u64 = 512 << 20;
+/// A host with at most this much memory gets the `edge` profile.
+const SMALL_HOST_MEMORY_BYTES_MAX: u64 = 512 << 20;
 
 /// The flags of `init`.
 #[derive(Default)]
@@ -49,7 +49,7 @@ impl Options {
         let invitation_file = flags.last("join-file").map(absolute).transpose()?;
         let invitation = match (flags.last("join"), &invitation_file) {
             (Some(_), Some(_)) => return Err(InitError::Flags("-join and -join-file cannot be combined")),
-            // An unset shell variable must not create a new cluster.
+            // Reject an empty `-join`, so that an unset shell variable does not lead to a new cluster.
             (Some(""), None) => return Err(InitError::Flags("-join is empty: pass the output of `lictor invite`")),
             (Some(line), None) => Some(Invitation::parse(line)?),
             (None, Some(file)) => read_invitation(file)?,
@@ -163,7 +163,7 @@ impl Kind {
             (Kind::Member(invitation, _), _) => Ok(invitation.datacenter.clone()),
             (Kind::Site(invitation), wanted) => {
                 let site = wanted.unwrap_or_else(|| node.split('.').next().unwrap_or(node).to_ascii_lowercase());
-                check_can_be_site_of(&invitation.datacenter, &site, "")?;
+                check_site_eligibility(&invitation.datacenter, &site, "")?;
                 Ok(site)
             }
             (Kind::FirstServer | Kind::SiteClient(_), wanted) => Ok(wanted.unwrap_or_else(|| "dc1".to_owned())),
@@ -241,14 +241,14 @@ impl Plan {
         path.into()
     }
 
-    /// Returns the configuration that the agent will load, unless another file would weaken or contradict `files`.
+    /// Returns the configuration that the agent will load. Fails if another file would weaken or contradict `files`.
     pub(super) fn validate(&self, files: &[File]) -> Result<Config, InitError> {
         let unwritten = files.iter().filter(|file| file.name.ends_with(".hcl"));
         let unwritten: Vec<(&str, &str)> = unwritten.map(|file| (file.name, file.text.as_str())).collect();
-        let config = config::load_with_unwritten(&unwritten, &self.other_files)?.config;
-        // The same files without `init.local.hcl` show which values `init` has chosen.
+        let config = config::load_with_unwritten_files(&unwritten, &self.other_files)?.config;
+        // Load only the generated files, without `init.local.hcl`, to find the values that `init` itself has chosen.
         let own: Vec<_> = unwritten.iter().copied().filter(|(name, _)| *name != super::render::LOCAL_FILE).collect();
-        match first_overridden_setting(&self.kind, &config::load_with_unwritten(&own, &[])?.config, &config) {
+        match first_overridden_setting(&self.kind, &config::load_with_unwritten_files(&own, &[])?.config, &config) {
             Some(setting) => Err(InitError::ManagedSetting { setting, directory: self.config_dir.clone() }),
             None => Ok(config),
         }
@@ -268,7 +268,9 @@ fn first_overridden_setting(kind: &Kind, own: &Config, merged: &Config) -> Optio
         ("acl.enabled or acl.default_policy", (acl.enabled, acl.default) != (own.access.enabled, own.access.default)),
         ("acl.tokens.initial_management", acl.first_secret != own.access.first_secret),
         ("primary_datacenter", !acl.primary.is_empty()),
-        // A server that replaces a lost cluster needs that cluster's key. Sites must not share one through their image.
+        // Only a first server that starts without an invitation may override the gossip key. That server may be
+        // replacing a lost cluster, and then needs the lost cluster's key. The first server of a site may not override
+        // the key, because sites must not share a gossip key through a common disk image.
         ("encrypt", merged.gossip.key != own.gossip.key && *kind != Kind::FirstServer),
         ("an encrypt_verify option", !(merged.gossip.verify_incoming && merged.gossip.verify_outgoing)),
         ("disable_keyring_file", !merged.gossip.keyring_file),
@@ -287,7 +289,7 @@ fn other_config_files(directory: &Path) -> Result<Vec<PathBuf>, InitError> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries.map_err(InitError::writing(directory))?,
     };
-    let is_other = |path: &PathBuf| path.is_file() && !OWN_FILES.iter().any(|name| path.ends_with(name));
+    let is_other = |path: &PathBuf| path.is_file() && !GENERATED_FILES.iter().any(|name| path.ends_with(name));
     let mut files: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).filter(is_other).collect();
     files.sort();
     Ok(files)
@@ -295,5 +297,5 @@ fn other_config_files(directory: &Path) -> Result<Vec<PathBuf>, InitError> {
 
 fn is_small_host() -> bool {
     let memory = host_memory::read();
-    [memory.total, memory.cgroup].into_iter().flatten().any(|bytes| bytes <= SMALL_HOST_BYTES_MAX)
+    [memory.total, memory.cgroup].into_iter().flatten().any(|bytes| bytes <= SMALL_HOST_MEMORY_BYTES_MAX)
 }

@@ -17,7 +17,7 @@ pub(super) const MAIN_FILE: &str = "init.hcl";
 
 const SECRETS_FILE: &str = "init-secrets.hcl";
 
-/// The text of `-hcl`. The agent reads it after [`MAIN_FILE`].
+/// The file that holds the text of the `-hcl` flag. The agent reads it after [`MAIN_FILE`].
 pub(super) const LOCAL_FILE: &str = "init.local.hcl";
 
 /// The operator's token for the whole datacenter.
@@ -27,7 +27,8 @@ pub(super) const MANAGEMENT_TOKEN_FILE: &str = "management.token";
 pub(super) const AGENT_TOKEN_FILE: &str = "agent.token";
 
 /// Every file that `init` may write.
-pub(super) const OWN_FILES: [&str; 5] = [MAIN_FILE, SECRETS_FILE, LOCAL_FILE, MANAGEMENT_TOKEN_FILE, AGENT_TOKEN_FILE];
+pub(super) const GENERATED_FILES: [&str; 5] =
+    [MAIN_FILE, SECRETS_FILE, LOCAL_FILE, MANAGEMENT_TOKEN_FILE, AGENT_TOKEN_FILE];
 
 /// The entry of `retry_join` that finds a site's servers after their addresses have changed.
 const MDNS_PROVIDER: &str = "provider=mdns service=_lictor._tcp";
@@ -53,7 +54,8 @@ impl Secrets {
         Secrets { agent_token: env.uuid(), cluster }
     }
 
-    /// Takes the gossip key from the whole configuration, so that the order of the files does not matter.
+    /// Replaces the generated gossip key with the key from the merged configuration, so that the load order of the
+    /// configuration files does not matter.
     pub(super) fn adopt_gossip_key(&mut self, config: &Config) {
         if let (Some((_, own)), Some(configured)) = (&mut self.cluster, &config.gossip.key) {
             *own = encode_key(configured);
@@ -74,7 +76,7 @@ pub(super) fn files(plan: &Plan, secrets: &Secrets) -> Vec<File> {
     texts.into_iter().filter_map(|(name, text)| Some(File { name, text: text? })).collect()
 }
 
-fn list(items: impl IntoIterator<Item = impl AsRef<str>>) -> String {
+fn format_hcl_list(items: impl IntoIterator<Item = impl AsRef<str>>) -> String {
     let quoted: Vec<String> = items.into_iter().map(|item| quote(item.as_ref())).collect();
     format!("[{}]", quoted.join(", "))
 }
@@ -89,7 +91,10 @@ fn main_file(plan: &Plan) -> String {
         Some(SECURITY_SECTION.to_owned()),
         join_section(plan),
         (!plan.wan_addresses.is_empty()).then(|| {
-            format!("# The addresses that sites dial.\nwan {{\n  addresses = {}\n}}\n", list(&plan.wan_addresses))
+            format!(
+                "# The addresses that sites dial.\nwan {{\n  addresses = {}\n}}\n",
+                format_hcl_list(&plan.wan_addresses)
+            )
         }),
         (is_server && !plan.kind.is_at_site()).then(|| UI_SECTION.to_owned()),
         (is_server && plan.kind.is_at_site()).then(|| ANNOUNCE_SECTION.to_owned()),
@@ -144,7 +149,7 @@ fn join_section(plan: &Plan) -> Option<String> {
             return Some(format!(
                 "# The hub's name, addresses and CA. The invitation's secret is removed: the hub knows this site by its key.\n\
                  retry_join_wan = {}\n",
-                list([invitation.without_secret().to_string()])
+                format_hcl_list([invitation.without_secret().to_string()])
             ));
         }
         Kind::Member(invitation, _) => {
@@ -160,14 +165,14 @@ fn join_section(plan: &Plan) -> Option<String> {
         "# The servers to join. The agent also tries the members that it knew when it stopped.\n\
          retry_join         = {}\n\
          rejoin_after_leave = true\n",
-        list(entries)
+        format_hcl_list(entries)
     ))
 }
 
 fn fleet_section(plan: &Plan) -> String {
     let release_keys = match &plan.release_keys[..] {
         [] => "# release_keys = [\"PUBLIC_KEY\"]".to_owned(),
-        keys => format!("release_keys = {}", list(keys.iter().map(ToString::to_string))),
+        keys => format!("release_keys = {}", format_hcl_list(keys.iter().map(ToString::to_string))),
     };
     format!(
         r#"# What the hub may do on this node, besides assigning keys, policies, services and network checks.
@@ -192,7 +197,7 @@ fleet {{
   # plugin_allow {{ network = ["127.0.0.1:*", "192.168.1.0/24:9100"] }}
 }}
 "#,
-        list([plan.template_dir().to_string_lossy()])
+        format_hcl_list([plan.template_dir().to_string_lossy()])
     )
 }
 

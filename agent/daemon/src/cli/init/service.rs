@@ -21,8 +21,9 @@ use super::render::{AGENT_TOKEN_FILE, MANAGEMENT_TOKEN_FILE};
 /// How long a started agent may take to reach a leader.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long a site may take to connect to the hub that it has just reached.
-const HUB_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a site's agent may take to connect to its hub. The timeout is short because `init` has just reached that
+/// hub.
+const HUB_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -83,11 +84,11 @@ fn pid_file(host: &InitializedHost) -> PathBuf {
     host.data_dir.join("agent.pid")
 }
 
-/// Starts the agent unless it is running, and returns a sentence that says how.
+/// Starts the agent unless it is already running. Returns a message that tells the operator how the agent is being run.
 pub(super) fn start(host: &InitializedHost) -> Result<String, InitError> {
     let manager = Manager::of(host);
     if manager == Manager::None {
-        let started = running_process(host).map_or_else(|| start_in_background(host), Ok);
+        let started = running_pid(host).map_or_else(|| start_in_background(host), Ok);
         let id = started.map_err(|error| InitError::Start(format!("the agent could not be started: {error}")))?;
         return Ok(format!(
             "No service is installed for this configuration, so the agent runs as process {id} until the host restarts.\n\
@@ -104,7 +105,8 @@ pub(super) fn start(host: &InitializedHost) -> Result<String, InitError> {
         let (command, log) = (words.join(" "), manager.log_command(host));
         return Err(InitError::Start(format!("`{command}` failed: {cause}\nFor the agent's log, run: {log}")));
     }
-    // A power cut must not undo the enabling, which the service managers do not flush.
+    // Flush to disk, so that the service is still enabled after a power cut. The service managers do not flush this
+    // change.
     rustix::fs::sync();
     Ok("The service lictor is enabled and running.".to_owned())
 }
@@ -113,25 +115,26 @@ fn config_dir_flag(host: &InitializedHost) -> String {
     format!("-config-dir={}", host.config_dir.display())
 }
 
-fn recorded_process(host: &InitializedHost) -> Option<u32> {
+fn recorded_pid(host: &InitializedHost) -> Option<u32> {
     fs::read_to_string(pid_file(host)).ok()?.trim().parse().ok()
 }
 
-/// Whether a process exists and is no zombie. Its command line would not tell, because it is empty during an `exec`.
+/// Whether a process exists and is not a zombie. This function does not check the process's command line, because the
+/// command line is empty during an `exec`.
 fn is_alive(id: u32) -> bool {
     let status = fs::read_to_string(format!("/proc/{id}/stat")).unwrap_or_default();
     status.rsplit_once(") ").is_some_and(|(_, state)| !state.starts_with('Z'))
 }
 
 /// The ID of the process that an earlier `init` started, if it still runs.
-fn running_process(host: &InitializedHost) -> Option<u32> {
-    let id = recorded_process(host)?;
+fn running_pid(host: &InitializedHost) -> Option<u32> {
+    let id = recorded_pid(host)?;
     let arguments = fs::read(format!("/proc/{id}/cmdline")).ok()?;
     arguments.split(|byte| *byte == 0).any(|argument| argument == config_dir_flag(host).as_bytes()).then_some(id)
 }
 
 fn start_in_background(host: &InitializedHost) -> io::Result<u32> {
-    // The agent's user can change the data directory, so follow no link in it.
+    // Do not follow symbolic links in the data directory, because the agent's user account can write to that directory.
     let open = |path: PathBuf, mode: OFlags| {
         let flags = mode | OFlags::WRONLY | OFlags::CREATE | OFlags::NOFOLLOW;
         rustix::fs::open(path, flags | OFlags::CLOEXEC, Mode::from_raw_mode(0o600)).map(fs::File::from)
@@ -154,14 +157,14 @@ pub(super) fn wait_until_ready(host: &InitializedHost, reachability: &Reachabili
     let Some(address) = host.config.network.http.first() else { return Ok(()) };
     let api = LocalApi { host, address, reachability };
     let manager = Manager::of(host);
-    let has_exited = || manager == Manager::None && !recorded_process(host).is_some_and(is_alive);
-    let is_ready = poll(READY_TIMEOUT, || has_exited() || api.is_ready());
+    let has_exited = || manager == Manager::None && !recorded_pid(host).is_some_and(is_alive);
+    let is_ready = poll_until(READY_TIMEOUT, || has_exited() || api.is_ready());
     if !is_ready || has_exited() {
         let state = if is_ready { "has exited" } else { "has not reached a leader yet" };
         return Err(InitError::Start(format!("the agent {state}. For its log, run: {}", manager.log_command(host))));
     }
-    // A site works without its hub, so a missing connection is no failure.
-    poll(HUB_TIMEOUT, || host.config.wan.join.is_empty() || api.is_connected_to_hub());
+    // Ignore a timeout here, because a site works without a connection to its hub.
+    poll_until(HUB_CONNECT_TIMEOUT, || host.config.wan.join.is_empty() || api.is_connected_to_hub());
     Ok(())
 }
 
@@ -170,7 +173,7 @@ pub(super) fn wait_until_ready(host: &InitializedHost, reachability: &Reachabili
     clippy::disallowed_methods,
     reason = "a synchronous command waits for another process"
 )]
-fn poll(timeout: Duration, condition: impl Fn() -> bool) -> bool {
+fn poll_until(timeout: Duration, condition: impl Fn() -> bool) -> bool {
     let deadline = std::time::Instant::now() + timeout;
     while !condition() {
         if std::time::Instant::now() >= deadline {
@@ -204,7 +207,8 @@ impl LocalApi<'_> {
         members.as_array().is_some_and(|members| members.iter().any(is_hub))
     }
 
-    /// Sends a request with the token in a file of the configuration directory, or without a token.
+    /// Sends a GET request with the token from `token_file` in the configuration directory. Sends no token if that file
+    /// cannot be read.
     fn get(&self, token_file: &str, path: &str) -> Option<Value> {
         let target = match self.address {
             ListenAddress::Tcp(address) => Target::Tcp(address.to_string()),

@@ -1,8 +1,9 @@
 //! For `lictor validate`: checks the `config` of each plugin check against the plugin's schema, as a reload does.
 //!
-//! A plugin reports its own schema, so the plugin has to be loaded. It runs in the sandbox without grants. Precompiled
-//! files are native code and are skipped. A published plugin is checked against its bundled version. A mismatch is then
-//! only a warning, because the servers select the version that runs.
+//! The plugin has to be loaded, because only the plugin can report its schema. The plugin runs in the sandbox without
+//! grants. Precompiled files are skipped, because they are native code. For a published plugin, the schema comes from
+//! the bundled version. A mismatch with that schema is only a warning, because the servers may select a different
+//! version to run.
 
 use agent_core::local::Definitions;
 use agent_core::plugin::Schema;

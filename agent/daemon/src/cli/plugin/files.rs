@@ -45,7 +45,8 @@ pub const RUST_SDK: &[File] = &[
     ("lictor-plugin/src/word.rs", "sdk/rust/src/word.rs"),
 ];
 
-/// The source files of each language and kind. Their paths start with `sdk/templates/LANGUAGE/KIND.`.
+/// The example source files for each language and plugin kind. Their repository paths have the prefix
+/// `sdk/templates/LANGUAGE/KIND.`.
 pub const EXAMPLES: &[File] = &[
     ("src/lib.rs", "sdk/templates/rust/check.rs"),
     ("config.schema.json", "sdk/templates/rust/check.schema.json"),
@@ -90,13 +91,14 @@ pub const GO: &[File] = &[
     ("lictor.go", "sdk/templates/go/lictor.go"),
 ];
 
-/// The files that turn the module of a C or Go compiler into a component.
+/// The files that convert a WebAssembly module from a C or Go compiler into a component.
 pub const COMPONENTIZE: &[File] = &[
     ("componentize.mjs", "sdk/templates/shared/componentize.mjs"),
     ("package.json", "sdk/templates/shared/package.json"),
 ];
 
-/// The tests of each kind's example, in any language. Their paths are `sdk/templates/shared/KIND.hcl`.
+/// The tests for the example of each plugin kind. All languages share them. Their paths are
+/// `sdk/templates/shared/KIND.hcl`.
 pub const TESTS: &[File] = &[
     ("tests.hcl", "sdk/templates/shared/check.hcl"),
     ("tests.hcl", "sdk/templates/shared/renderer.hcl"),

@@ -1,7 +1,7 @@
 //! `plugin`: commands for local plugin files and for the plugins stored on the servers.
 //!
-//! This module has the shared helpers. [`push`] uploads, [`sign`] handles keys and signatures, [`show`] lists, and `oci`
-//! talks to registries.
+//! This module has the shared helpers. [`push`] uploads, [`sign`] handles keys and signatures, [`show`] lists, and
+//! `oci` talks to registries.
 
 pub mod check_configs;
 pub mod compile;
@@ -64,7 +64,8 @@ fn check_file_name(path: &str, bytes: Vec<u8>) -> Result<Vec<u8>, Failure> {
     Ok(bytes)
 }
 
-/// Reads the file `word`. If there is no such file and `word` is a plugin name, reads the bundled plugin of that name.
+/// Reads the file at the path `word`. If there is no such file and `word` is a valid plugin name, reads the bundled
+/// plugin of that name.
 fn read_file_or_bundled(run: &Invocation, word: &str) -> Result<Vec<u8>, Failure> {
     if Path::new(word).is_file() || check_name(word).is_err() {
         return check_file_name(word, read(word, COMPILED_BYTES_MAX)?);

@@ -72,10 +72,12 @@ pub fn push(run: &mut Invocation) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The name, version and summary to publish: from the flags, or else as the component declares them.
+/// Returns the name, version and summary to publish. Each comes from its flag if that flag is set, and otherwise from
+/// the component.
 fn name_version_and_summary(run: &Invocation, package: &Package) -> Result<[String; 3], String> {
     let mut labels = match &package.release {
-        // The release's manifest has the name, version and summary, so the push needs no plugin compiler.
+        // Read the name, version and summary from the release's manifest, so that pushing does not require the plugin
+        // compiler.
         Some(file) => {
             let manifest = Release::decode(&file.bytes).map_err(|error| error.to_string())?.manifest().clone();
             [manifest.name, manifest.version, manifest.summary]
@@ -96,7 +98,7 @@ fn name_version_and_summary(run: &Invocation, package: &Package) -> Result<[Stri
 struct ReleasePush<'a> {
     plugin: &'a str,
     component: Digest,
-    /// The signing key, which is needed to extend the release with the variants that are already published.
+    /// The signing key. It is needed to sign the release again after the already published variants have been added.
     key: Option<&'a SigningKey>,
     variants_only: bool,
 }
@@ -123,7 +125,7 @@ impl ReleasePush<'_> {
         uploader.publish(&name, &file, &self.component.hex(), &summary)
     }
 
-    /// Extends `file` with the variants that only the published release has, such as variants for another engine.
+    /// Adds to `file` the variants that are published but missing from `file`, such as variants for another engine.
     fn merge_published_variants(
         &self,
         uploader: &mut Uploader,
@@ -156,8 +158,9 @@ impl ReleasePush<'_> {
 
     /// Ensures that every plugin version stored on the servers keeps its release.
     ///
-    /// After a rollback, the selected plugin version may be the oldest one. The servers retain that version, but would
-    /// still prune its release as the oldest. This function prevents that by publishing the release again.
+    /// After a rollback, the selected plugin version may be the oldest one. The servers retain that version, but they
+    /// would still prune its release, because that release is the oldest. This function prevents the pruning by
+    /// publishing the release again.
     fn retain_matching_releases(
         &self,
         uploader: &mut Uploader,
@@ -173,7 +176,8 @@ impl ReleasePush<'_> {
         }
         for PluginVersion { digest, signature, version, summary, .. } in retained.into_iter().rev() {
             let call = build_publish_call(&store_name(self.plugin), digest, signature.as_ref(), version, summary);
-            // The servers reject a release whose key they no longer trust. That release need not be retained.
+            // Ignore the response status. The servers reject a release if they have stopped trusting its key, and such
+            // a release need not be retained.
             uploader.send(&call)?;
         }
         Ok(())

@@ -1,8 +1,8 @@
 //! `plugin run`: runs a plugin once without an agent, in the same sandbox that an agent uses.
 //!
-//! A check exits like a script check: 0 passing, 1 warning, 2 critical. A renderer's files are printed or written to a
-//! directory, and its data comes from the agent at `-http-addr`. A notifier sends a sample, and a discoverer prints the
-//! services that it finds.
+//! For a check, the command uses the exit codes of a script check: 0 for passing, 1 for warning and 2 for critical. A
+//! renderer reads its data from the agent at `-http-addr`, and the command prints the rendered files or writes them to
+//! a directory. A notifier sends a sample notification. For a discoverer, the command prints the discovered services.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -114,7 +114,7 @@ fn run_once(call: &mut Invocation, inputs: &mut Inputs) -> Result<(), Failure> {
     }
 }
 
-/// Parses a kind of plugin. `setting` names its source in the error.
+/// Parses a plugin kind. `setting` is the name of the flag or field that supplied the value, for the error message.
 pub(super) fn parse_kind(setting: &str, kind: &str) -> Result<World, String> {
     match kind {
         "check" => Ok(World::HealthCheck),

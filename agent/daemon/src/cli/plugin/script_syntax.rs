@@ -1,6 +1,7 @@
 //! Checks the syntax of scripts with the bundled `script` plugin.
 //!
-//! The plugin has the parser that will run the scripts, and keeps a script from a pull request inside the sandbox.
+//! There are two reasons for using the plugin. It has the same parser that is used when the scripts run, and it parses
+//! inside the sandbox, which matters because a script may come from a pull request.
 
 use std::path::Path;
 use std::time::Duration;
@@ -13,8 +14,9 @@ use crate::plugin_updates::bundled;
 /// The name of the plugin that runs scripts.
 pub const PLUGIN_NAME: &str = "script";
 
-/// The time to parse one script. It is enough for the largest script, also as portable code.
-const TIME_MAX: Duration = Duration::from_secs(30);
+/// The time limit for parsing one script. It is enough for the largest script, even if the plugin runs as portable
+/// code.
+const PARSE_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// Why a script cannot be compiled.
 #[derive(Debug)]
@@ -44,7 +46,8 @@ pub fn check(directory: &Path, scripts: &[&str]) -> Result<Vec<Option<SyntaxErro
 }
 
 async fn check_script(plugin: &Plugin, script: &str) -> Option<SyntaxError> {
-    let limits = Limits { cpu: TIME_MAX, portable_cpu: TIME_MAX, wall: TIME_MAX, ..Limits::default() };
+    let limits =
+        Limits { cpu: PARSE_TIME_MAX, portable_cpu: PARSE_TIME_MAX, wall: PARSE_TIME_MAX, ..Limits::default() };
     let config = json!({"source": script, "syntax_only": true}).to_string();
     let output = match plugin.check(&Grants::default(), &limits, "validate", &config).await.result {
         Ok(outcome) if outcome.status == Status::Passing => return None,

@@ -23,7 +23,8 @@ pub fn list(run: &mut Invocation) -> Result<(), Failure> {
     run.reject_positional_args()?;
     let failed = |error| Failure::new(format!("Error listing plugins: {error}"));
     let mut plugins: Vec<PluginView> = read(&run.client()?, "/v1/plugins").map_err(failed)?;
-    // A release is listed only if its plugin is gone, so that the operator can remove the orphaned release.
+    // Hide the release records of existing plugins. A release whose plugin is gone stays in the list, so that the
+    // operator can remove it.
     let releases: BTreeSet<String> = plugins.iter().map(|plugin| store_name(&plugin.name)).collect();
     plugins.retain(|plugin| !releases.contains(&plugin.name));
     let mut rows = vec![["Name", "Version", "Digest", "Size", "Signed", "Summary"].map(str::to_owned).to_vec()];
@@ -153,7 +154,8 @@ pub fn remove(run: &mut Invocation) -> Result<(), Failure> {
         return Err(Failure::new(format!("There is no plugin {name}")));
     }
     client.send_expecting_200(Call::new("DELETE", path)).map_err(failed)?;
-    // A token that covers only this plugin's key can neither read nor remove the plugin's releases.
+    // Delete the plugin's releases only if they are readable. A token that grants access only to this plugin's key can
+    // neither read nor remove them.
     let releases = format!("/v1/plugin/name/{}", store_name(&name));
     if client.send(Call::get(&releases)).map_err(failed)?.status == 200 {
         client.send_expecting_200(Call::new("DELETE", releases)).map_err(failed)?;

@@ -42,7 +42,7 @@ pub fn write_new_key(path: &str) -> Result<PublicKey, Failure> {
     rand::rng().fill_bytes(&mut seed);
     let (key, pkcs8) = SigningKey::from_seed(&seed);
     let pem = agent_tls::pem::encode("PRIVATE KEY", &pkcs8);
-    // An existing file may be the only copy of a key that is in use.
+    // Never overwrite an existing file, because it may be the only copy of a key that is in use.
     let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
     let written = file.and_then(|mut file| file.write_all(pem.as_bytes()).and_then(|()| file.sync_all()));
     written.map_err(|error| Failure::new(format!("could not write the key to {path}: {}", go::io_error(&error))))?;
@@ -69,7 +69,8 @@ pub fn sign(run: &mut Invocation) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Writes `PATH.release`. If the file already holds this plugin version, its variants for other engines are preserved.
+/// Writes `PATH.release`. If that file already holds a release of this plugin version, the existing variants for other
+/// engines are preserved.
 fn write_release(run: &mut Invocation, path: &str, plugin: &SignedFile, key: &SigningKey) -> Result<(), Failure> {
     if Host::is_compiled(&plugin.bytes) {
         return Err(Failure::new(format!("-release requires a .wasm component, but {path} is precompiled")));
@@ -109,11 +110,12 @@ pub fn verify(run: &mut Invocation) -> Result<(), Failure> {
 }
 
 pub(super) fn read_key(path: &str) -> Result<SigningKey, Failure> {
-    read_key_from(path, "plugin keygen")
+    read_key_with_keygen_hint(path, "plugin keygen")
 }
 
-/// Reads a private key. `command` is the command that creates such a key, for the error message.
-pub fn read_key_from(path: &str, command: &str) -> Result<SigningKey, Failure> {
+/// Reads a private key. If the file is not a PEM private key, the error message suggests running `command` to create
+/// one.
+pub fn read_key_with_keygen_hint(path: &str, command: &str) -> Result<SigningKey, Failure> {
     let failed = |reason: String| Failure::new(format!("{path}: {reason}"));
     let text = read(path, KEY_BYTES_MAX)?;
     let key = PrivatePkcs8KeyDer::from_pem_slice(&text);

@@ -27,7 +27,7 @@ fn generate_key_file(folder: &Path, name: &str) -> (String, String) {
 }
 
 #[test]
-fn a_signed_plugin_verifies_and_a_modified_one_does_not() {
+fn signature_verification_accepts_a_signed_plugin_and_rejects_a_modified_plugin() {
     let folder = tempfile::tempdir().unwrap();
     let (ours, public) = generate_key_file(folder.path(), "ours.key");
     let (_, other) = generate_key_file(folder.path(), "other.key");

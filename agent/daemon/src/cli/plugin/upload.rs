@@ -106,7 +106,8 @@ impl<'a, 'b> Uploader<'a, 'b> {
                     response.ok()?;
                     (self.failures, stored) = (0, end);
                 }
-                // The servers expect another chunk, or the outcome is unknown.
+                // Ask the servers where to resume, because they expect a different chunk or the outcome of the request
+                // is unknown.
                 Some(_) | None => stored = self.stored_bytes(&path)?,
             }
         }

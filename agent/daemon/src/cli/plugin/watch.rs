@@ -18,22 +18,22 @@ pub(super) const FLAG: FlagSpec =
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The inode, size and change time of a file; `None` if the file is missing.
-type Stamp = Option<(u64, u64, i64, i64)>;
+type FileFingerprint = Option<(u64, u64, i64, i64)>;
 
-/// What the latest run of a command has read.
+/// The files and the plugin that the command read during its latest run.
 #[derive(Default)]
 pub(super) struct Inputs {
-    files: Vec<(PathBuf, Stamp)>,
+    files: Vec<(PathBuf, FileFingerprint)>,
     plugin: Option<Plugin>,
 }
 
 impl Inputs {
     /// Watches a file. Call this before reading the file, so that no change is missed.
     pub(super) fn watch(&mut self, path: impl AsRef<Path>) {
-        self.files.push((path.as_ref().to_owned(), stamp(path.as_ref())));
+        self.files.push((path.as_ref().to_owned(), file_fingerprint(path.as_ref())));
     }
 
-    /// Watches the script that a config names in its field `file`, as that of the `script` plugin does.
+    /// Watches the script that `config` names in its `file` field. The `script` plugin's config has such a field.
     pub(super) fn watch_script(&mut self, config: &Value, directories: &[DirectoryGrant]) {
         let Some(script) = config["file"].as_str().map(Path::new) else { return };
         for directory in directories {
@@ -54,14 +54,15 @@ impl Inputs {
         Ok(self.plugin.insert(plugin).clone())
     }
 
-    /// Waits until a file has changed, and then until the files stop changing, because a build takes time to write them.
+    /// Waits until a file has changed, and then until the files stop changing, because a build takes time to write
+    /// them.
     async fn wait_for_change(&mut self) {
         let mut has_changed = false;
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             let mut is_changing = false;
             for (path, known) in &mut self.files {
-                let current = stamp(path);
+                let current = file_fingerprint(path);
                 is_changing |= std::mem::replace(known, current) != current;
             }
             if has_changed && !is_changing {
@@ -72,7 +73,7 @@ impl Inputs {
     }
 }
 
-fn stamp(path: &Path) -> Stamp {
+fn file_fingerprint(path: &Path) -> FileFingerprint {
     path.metadata().ok().map(|file| (file.ino(), file.size(), file.ctime(), file.ctime_nsec()))
 }
 
@@ -84,7 +85,8 @@ pub(super) fn run_or_watch(
     let mut inputs = Inputs::default();
     loop {
         let result = command(call, &mut inputs);
-        // If the command failed before it read a file, its arguments are wrong, and no edit can repair them.
+        // Do not watch if the command failed before it read any file. Its arguments are then wrong, and editing a file
+        // cannot fix that.
         if !call.flags.bool("watch") || inputs.files.is_empty() {
             return result;
         }

@@ -13,24 +13,25 @@ use agent_runtime::env::{Clock, SystemClock};
 
 use super::dist::{Dist, read_text};
 use super::{Contents, directory, show, warn};
-use crate::cli::plugin::sign::read_key_from;
+use crate::cli::plugin::sign::read_key_with_keygen_hint;
 use crate::cli::plugin::single_argument;
 use crate::{config, release_package};
 
-/// 2026-01-01T00:00:00Z. An earlier clock is wrong, and nodes would reject its sequence number as a replay.
-const PLAUSIBLE_TIME_SECONDS_MIN: u64 = 1_767_225_600;
+/// The Unix time of 2026-01-01T00:00:00Z. A clock that shows an earlier time is wrong, and nodes would treat a sequence
+/// number derived from that clock as a replay and reject it.
+const PLAUSIBLE_UNIX_SECONDS_MIN: u64 = 1_767_225_600;
 
 const FRAGMENT_BYTES_MAX: u64 = 1 << 20;
 
 /// The builds of an earlier version, by platform.
-type Base = BTreeMap<String, Build>;
+type BaseBuilds = BTreeMap<String, Build>;
 
 pub(super) fn create(run: &mut Invocation) -> Result<(), Failure> {
     let out = single_argument(run, "DIRECTORY")?;
-    directory::check_unused(&out)?;
+    directory::check_empty_or_missing(&out)?;
     let keys = read_keys(&run.flags)?;
     let mut contents = Contents::default();
-    let mut manifest = describe(run, &out, &mut contents)?;
+    let mut manifest = build_manifest(run, &out, &mut contents)?;
     let signers: Vec<ReleaseKey> = keys.iter().map(|key| ReleaseKey(key.public())).collect();
     if !manifest.trusted_keys.is_empty() && !signers.iter().any(|key| manifest.trusted_keys.contains(key)) {
         warn(
@@ -41,7 +42,7 @@ pub(super) fn create(run: &mut Invocation) -> Result<(), Failure> {
     }
     let (base_paths, mut bases) = (run.flags.all("base").to_vec(), Vec::new());
     for path in base_paths {
-        let base = read_base(&path, &manifest, &mut contents)?;
+        let base = read_base_builds(&path, &manifest, &mut contents)?;
         if base.is_empty() && !manifest.builds.is_empty() {
             warn(run, &format!("-base {path} adds no delta, because it has no binary for this release's platforms"));
         }
@@ -63,12 +64,12 @@ pub(super) fn create(run: &mut Invocation) -> Result<(), Failure> {
 fn read_keys(flags: &ParsedFlags) -> Result<Vec<SigningKey>, Failure> {
     match flags.all("key") {
         [] => Err(Failure::new("-key is missing: specify the private key file from `lictor release keygen`")),
-        paths => paths.iter().map(|path| read_key_from(path, "release keygen")).collect(),
+        paths => paths.iter().map(|path| read_key_with_keygen_hint(path, "release keygen")).collect(),
     }
 }
 
-/// Reads the files into `contents`, and returns a valid manifest without packages.
-fn describe(run: &mut Invocation, out: &str, contents: &mut Contents) -> Result<Manifest, Failure> {
+/// Reads the release's input files into `contents`. Returns a valid manifest whose files have no packages yet.
+fn build_manifest(run: &mut Invocation, out: &str, contents: &mut Contents) -> Result<Manifest, Failure> {
     let flags = &run.flags;
     if !flags.is_set("binaries") && !flags.is_set("config") {
         return Err(Failure::new("the release would be empty: specify -binaries, -config, or both"));
@@ -81,7 +82,7 @@ fn describe(run: &mut Invocation, out: &str, contents: &mut Contents) -> Result<
         name: flags.last("name").unwrap_or(&directory_name).to_owned(),
         sequence: match flags.is_set("sequence") {
             true => flags.uint("sequence"),
-            false => sequence_at(SystemClock.wall_ms() / 1000)?,
+            false => sequence_from_unix_time(SystemClock.wall_ms() / 1000)?,
         },
         sites: parse_sites(flags.all("sites"))?,
         trusted_keys: trusted_keys.map_err(|error| Failure::new(format!("-trust: {error}")))?,
@@ -94,8 +95,8 @@ fn describe(run: &mut Invocation, out: &str, contents: &mut Contents) -> Result<
     Ok(manifest)
 }
 
-fn sequence_at(now_seconds: u64) -> Result<u64, Failure> {
-    match now_seconds >= PLAUSIBLE_TIME_SECONDS_MIN {
+fn sequence_from_unix_time(now_seconds: u64) -> Result<u64, Failure> {
+    match now_seconds >= PLAUSIBLE_UNIX_SECONDS_MIN {
         true => Ok(now_seconds),
         false => Err(Failure::new("the clock of this machine is before 2026: set the clock, or specify -sequence")),
     }
@@ -103,9 +104,9 @@ fn sequence_at(now_seconds: u64) -> Result<u64, Failure> {
 
 fn parse_sites(lists: &[String]) -> Result<Vec<String>, Failure> {
     let patterns = lists.iter().flat_map(|list| list.split(','));
-    // The names of datacenters are in lower case.
+    // Convert to lower case, because the patterns match datacenter names, which are lower case.
     let patterns: Vec<String> = patterns.map(|pattern| pattern.trim().to_ascii_lowercase()).collect();
-    // An unset shell variable must not make the release valid for all sites.
+    // Reject an empty pattern, so that an unset shell variable does not make the release valid for all sites.
     match patterns.iter().any(String::is_empty) {
         true => Err(Failure::new("-sites has an empty pattern: list patterns such as shop-*, or remove the flag")),
         false => Ok(patterns),
@@ -118,9 +119,10 @@ fn read_fragment(path: &str) -> Result<Vec<u8>, Failure> {
     Ok(text.into_bytes())
 }
 
-/// Reads the builds of a `-base` that have a platform of `manifest` into `contents`.
-fn read_base(path: &str, manifest: &Manifest, contents: &mut Contents) -> Result<Base, Failure> {
-    let shared = |mut builds: Base| {
+/// Reads the builds at `path`, which is the value of one `-base` flag, into `contents`. Returns only the builds whose
+/// platform is also in `manifest`.
+fn read_base_builds(path: &str, manifest: &Manifest, contents: &mut Contents) -> Result<BaseBuilds, Failure> {
+    let shared = |mut builds: BaseBuilds| {
         builds.retain(|platform, _| manifest.builds.contains_key(platform));
         builds
     };
@@ -142,16 +144,17 @@ fn read_base(path: &str, manifest: &Manifest, contents: &mut Contents) -> Result
     Ok(builds)
 }
 
-/// Creates each package once, also if several builds share a file.
+/// Creates each package only once, even if several builds share a file.
 struct Packer<'a> {
     contents: &'a Contents,
-    /// The packages by content and base. `None` for a delta that is not smaller than the whole file's package.
+    /// The packages, keyed by their content and their delta base. An entry is `None` if the delta is not smaller than
+    /// the package of the whole file.
     packages: BTreeMap<(BlobRef, Option<BlobRef>), Option<Package>>,
     downloads: Contents,
 }
 
 impl Packer<'_> {
-    fn pack_release(&mut self, run: &mut Invocation, manifest: &mut Manifest, bases: &[Base]) -> io::Result<()> {
+    fn pack_release(&mut self, run: &mut Invocation, manifest: &mut Manifest, bases: &[BaseBuilds]) -> io::Result<()> {
         for (platform, build) in &mut manifest.builds {
             run.eprint_line(&format!("Packing {platform}..."));
             let earlier: Vec<&Build> = bases.iter().filter_map(|base| base.get(platform)).collect();
@@ -178,7 +181,8 @@ impl Packer<'_> {
         Ok(())
     }
 
-    /// Creates a package, and verifies it by unpacking it. The first package of `file` is the whole one.
+    /// Creates a package, and verifies it by unpacking it. If `file` already has a package of its whole content,
+    /// returns `None` unless the new package is smaller.
     fn pack(&mut self, file: &ReleaseFile, base: Option<BlobRef>) -> io::Result<Option<Package>> {
         let contents = self.contents;
         let (content, base_content) = (contents.get(&file.content), base.map(|base| contents.get(&base)));
@@ -201,9 +205,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_clock_before_2026_yields_no_sequence_number() {
+    fn no_sequence_number_is_generated_if_the_clock_is_before_2026() {
         let start = "2026-01-01T00:00:00Z".parse::<jiff::Timestamp>().unwrap().as_second().unsigned_abs();
-        assert_eq!(sequence_at(start), Ok(start));
-        assert!(sequence_at(start - 1).unwrap_err().message.contains("-sequence"));
+        assert_eq!(sequence_from_unix_time(start), Ok(start));
+        assert!(sequence_from_unix_time(start - 1).unwrap_err().message.contains("-sequence"));
     }
 }

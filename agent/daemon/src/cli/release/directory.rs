@@ -32,7 +32,7 @@ pub(super) fn read_release(directory: &str) -> Result<SignedRelease, Failure> {
 }
 
 /// Reads a download, and verifies its digest.
-pub(super) fn read_download(directory: &str, blob: &BlobRef) -> Result<Vec<u8>, Failure> {
+pub(super) fn read_package_blob(directory: &str, blob: &BlobRef) -> Result<Vec<u8>, Failure> {
     let path = format!("{directory}/{FILES_DIRECTORY}/{}", blob.digest.hex());
     let bytes = read(&path, blob.size)?;
     if BlobRef::of(&bytes) == *blob { Ok(bytes) } else { Err(Failure::new(format!("{path} is damaged"))) }
@@ -43,12 +43,13 @@ pub(super) fn read_content(directory: &str, file: &ReleaseFile) -> Result<Vec<u8
     let failed =
         || Failure::new(format!("could not unpack the release {directory}: use its downloaded binaries instead"));
     let package = file.smallest_package(|_| false).ok_or_else(failed)?;
-    let content = unpack_bytes(&read_download(directory, &package.blob)?, package.encoding, None, file.content.size);
+    let content =
+        unpack_bytes(&read_package_blob(directory, &package.blob)?, package.encoding, None, file.content.size);
     content.ok().filter(|bytes| BlobRef::of(bytes) == file.content).ok_or_else(failed)
 }
 
 /// Fails unless the directory is missing or empty.
-pub(super) fn check_unused(directory: &str) -> Result<(), Failure> {
+pub(super) fn check_empty_or_missing(directory: &str) -> Result<(), Failure> {
     match fs::read_dir(directory).map(|mut entries| entries.next().is_some()) {
         Ok(true) => Err(Failure::new(format!("{directory} is not empty: give each release a new directory"))),
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(write_failure(directory, &error)),

@@ -1,4 +1,4 @@
-//! Reads the files of a lictor version, as `cross/release-directory` writes them and users download them.
+//! Reads the downloadable files of a lictor version, in the layout that `cross/release-directory` produces.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
@@ -44,7 +44,8 @@ impl<'a> BinaryName<'a> {
         matches!(flavor, "full" | "edge").then_some(BinaryName { file, version, architecture, flavor })
     }
 
-    /// The endings of the plugin files that this binary can load, in the order of `plugin_updates::bundled`.
+    /// The suffixes of the plugin files that this binary can load, in the order in which `plugin_updates::bundled`
+    /// tries them.
     fn plugin_suffixes(&self) -> Vec<String> {
         let component = (self.flavor == "full").then(|| ".wasm".to_owned());
         let suffixes =
@@ -130,7 +131,7 @@ impl<'a> Source<'a> {
         let path = format!("{}/{name}", self.directory);
         let bytes = read(&path, FILE_BYTES_MAX)?;
         let Some(checksums) = &self.checksums else { return Ok(bytes) };
-        // `sha256sum` marks a file that it has read in binary mode with an asterisk.
+        // Ignore an asterisk before a file name. `sha256sum` adds the asterisk if it has read the file in binary mode.
         let mut entries = checksums.lines().filter_map(|line| line.split_once(' '));
         let problem = match entries.find(|(_, listed)| listed.trim_start_matches([' ', '*']) == name) {
             Some((digest, _)) if Digest::parse(digest) == Ok(Digest::of(&bytes)) => return Ok(bytes),
@@ -150,7 +151,7 @@ pub(super) fn read_text(path: &str, bytes_max: u64) -> Result<String, Failure> {
 
 /// Returns the plugin files of a support archive by name.
 fn read_plugins(compressed: &[u8]) -> io::Result<BTreeMap<String, Vec<u8>>> {
-    // Only reading to the end verifies the checksum of gzip.
+    // Read the stream to its end, because the gzip checksum is verified only there.
     let mut unpacked = Vec::new();
     if GzDecoder::new(compressed).take(FILE_BYTES_MAX + 1).read_to_end(&mut unpacked)? as u64 > FILE_BYTES_MAX {
         return Err(io::Error::other(format!("its content is larger than {} MiB", FILE_BYTES_MAX >> 20)));

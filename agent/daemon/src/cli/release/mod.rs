@@ -101,7 +101,7 @@ pub const COMMANDS: &[Command] = &[
     },
 ];
 
-/// Files in memory, by digest. Builds that share a file hold it once.
+/// Files in memory, by digest. A file that several builds share is stored only once.
 #[derive(Default)]
 struct Contents(BTreeMap<BlobRef, Vec<u8>>);
 

@@ -22,7 +22,7 @@ pub(super) fn show(run: &mut Invocation) -> Result<(), Failure> {
     problems.extend(signers.is_empty().then(|| "the release is not signed".to_owned()));
     run.print_line(&summary(&release.manifest, &signers));
     let downloads: BTreeSet<BlobRef> = release.manifest.downloads().collect();
-    let failures = downloads.iter().filter_map(|blob| directory::read_download(&path, blob).err());
+    let failures = downloads.iter().filter_map(|blob| directory::read_package_blob(&path, blob).err());
     problems.extend(failures.map(|failure| failure.message));
     if !problems.is_empty() {
         return Err(Failure::new(format!("{}\nCopy the release again, or create it again.", problems.join("\n"))));
@@ -31,7 +31,7 @@ pub(super) fn show(run: &mut Invocation) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Lists the fields of a release, and what a node of each platform downloads.
+/// Returns a summary that lists the fields of a release and, for each platform, how much a node must download.
 pub(super) fn summary(manifest: &Manifest, signers: &[String]) -> String {
     let Manifest { name, sequence, sites, trusted_keys, version, builds, config } = manifest;
     let mut rows = vec![("Name", name.clone()), ("Sequence", sequence.to_string())];
@@ -60,7 +60,7 @@ fn format_sizes(files: &[&ReleaseFile]) -> String {
     format!("{installed} installed, {} to download{delta}", format_size(whole))
 }
 
-/// Uses decimal units, as data plans do.
+/// Formats a size in decimal units, which are the units that data plans use.
 fn format_size(bytes: u64) -> String {
     match bytes {
         0..1000 => format!("{bytes} B"),

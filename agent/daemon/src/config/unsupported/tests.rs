@@ -1,12 +1,12 @@
-//! The audit of settings without effect. Each new setting without effect must be classified here. This covers flags
-//! too, because they set the same keys.
+//! Audits the settings that have no effect. Every new setting of this kind must be classified here. The audit covers
+//! flags too, because flags set the same keys.
 
 use std::collections::BTreeSet;
 
 use crate::config::schema::{self, KeySupport};
 use crate::config::{Format, LoadedConfig, build_loaded_config, decode};
 
-/// Restrictions that are rejected, each with a configuration that requests it.
+/// The rejected restrictions, each with a configuration that requests the restriction.
 const REJECTED_RESTRICTIONS: [(&str, &str); 9] = [
     ("partition", r#"partition = "team""#),
     ("segment", r#"segment = "a""#),
@@ -42,7 +42,7 @@ const ABSENT_FEATURE_SETTINGS: &str = "
     performance.grpc_keepalive_timeout enable_xds_load_balancing performance.enable_xds_load_balancing
     telemetry.disable_per_tenancy_usage_metrics raft_boltdb.nofreelistsync deduplicate";
 
-/// Settings whose strictest value always applies.
+/// Settings for which lictor always behaves as if they had their strictest value.
 const ALWAYS_STRICT_SETTINGS: &str = "
     disable_anonymous_signature disable_update_check disable_remote_exec disable_host_node_id enable_debug
     experiments disable_http_unprintable_char_filter acl_enforce_version_8 acl.disabled_ttl acl_disabled_ttl
@@ -65,7 +65,7 @@ const TUNING_SETTINGS: &str = "
 /// Settings that limit the staleness of DNS answers. They do not restrict access, so they only cause a warning.
 const DNS_STALENESS_SETTINGS: &str = "dns_config.allow_stale dns_config.max_stale";
 
-/// Settings that take effect together with a `template` block.
+/// Settings that take effect only if the configuration has a `template` block.
 const TEMPLATE_ONLY_SETTINGS: &str = "exec template_group vault wait";
 
 #[test]
@@ -107,7 +107,7 @@ fn unsupported_settings_are_accepted_if_their_values_restrict_nothing() {
 }
 
 #[test]
-fn the_shortest_acl_cache_lifetime_applies() {
+fn the_shortest_configured_acl_ttl_is_used_as_the_token_ttl() {
     let loaded = load_server(r#"acl { token_ttl = "1h" policy_ttl = "5s" }"#).expect("a valid configuration");
     assert_eq!(loaded.config.access.token_ttl.as_secs(), 5);
 }

@@ -34,7 +34,7 @@ impl UpdateLoop {
         let active = this.slot.active_version().filter(|_| this.saved.active.is_some()).map(|active| active.digest());
         let rejection = this.saved.rejection.clone().map(|rejection| (rejection.version, rejection.reason));
         // When the hub rolls back to the previous version, that version skips its trials. A trial could reject the
-        // rollback if the current version reports better results.
+        // rollback, because the current version may report better results than the previous version.
         let is_undo_to = |digest: &Digest| this.slot.settings.origin == Origin::Hub { digest: *digest, is_undo: true };
         let forced = this.saved.previous.filter(is_undo_to);
         this.rollout =
@@ -107,7 +107,8 @@ impl UpdateLoop {
         Ok(())
     }
 
-    /// Handles the response that the plugin is not published. Returns the bundled plugin if it should run instead.
+    /// Handles the servers' response that the plugin is not published. Returns the bundled plugin if the agent should
+    /// run that instead.
     pub(super) async fn handle_not_published(&mut self, error: SourceError) -> Result<Offer, SourceError> {
         if self.saved.active.as_ref().is_some_and(|active| !active.is_bundled()) {
             if self.is_restored || self.slot.active_version().is_none() {
@@ -127,14 +128,16 @@ impl UpdateLoop {
         find_bundled(&self.deps, &self.slot.name).await?.ok_or(error)
     }
 
-    /// Runs the bundled plugin while it is unknown whether the plugin is published. Returns the error to show.
+    /// Runs the bundled plugin as a fallback while the agent cannot tell whether the plugin is published. Returns the
+    /// error to show.
     pub(super) async fn handle_missing_record(&mut self, mut error: SourceError) -> SourceError {
         let is_first_start = self.slot.active_version().is_none() && self.saved.active.is_none();
         if is_first_start && self.slot.settings.origin == Origin::Published && self.rollout.candidate().is_none() {
             let started = match find_bundled(&self.deps, &self.slot.name).await {
                 Ok(Some(offer)) => self.activate_without_trials(offer, false).await,
                 Ok(None) => {
-                    // Name the missing file first: the query's error matters only if the plugin is published.
+                    // Put the missing file first in the message, because the query error matters only if the plugin is
+                    // published.
                     let directory = &self.deps.plugins.options().bundled_directory;
                     let missing = bundled::not_found_message(directory, &self.slot.name);
                     error.message = format!("{missing}. If the plugin is published instead: {}", error.message);

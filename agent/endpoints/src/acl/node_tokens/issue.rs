@@ -1,4 +1,4 @@
-//! Issues node tokens on a server, and keeps them current on the leader.
+//! Issues node tokens on a server. On the leader, also keeps the issued tokens up to date.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,20 +17,21 @@ use super::TokenQuery;
 use crate::ServerApi;
 use crate::fleet::definitions::derive_grants;
 
-/// The size limit for an encoded request, in bytes. It has room for the largest node metadata.
+/// The size limit for an encoded request, in bytes. The limit is large enough for node metadata of the maximum size.
 const QUERY_BYTES_MAX: usize = 64 << 10;
 
 /// How long the first issuance waits for the leader to raise the feature level.
-const LEVEL_TIMEOUT: Duration = Duration::from_secs(10);
+const FEATURE_LEVEL_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How often a write is planned again after another server has changed the same tokens.
-const ATTEMPTS_MAX: usize = 3;
+/// The maximum number of retries when a write conflicts with another server's change to the same tokens.
+const CONFLICT_RETRIES_MAX: usize = 3;
 
-/// The pause after each pass over all node tokens. It grows while passes fail.
+/// The delay after each pass over all node tokens. The delay grows after each consecutive failed pass.
 const UPKEEP_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
-/// Serves a client agent's request. `certified_node` is the node that its certificate entitles it to, if any. A caller
-/// without one has no tokens, and its request stays open like any other, so that it does not poll.
+/// Serves a client agent's request for node tokens. If the client's certificate entitles the client to a node's tokens,
+/// `certified_node` names that node. A client without such a certificate gets no tokens. Its request still blocks like
+/// any other, so that the client does not poll.
 pub(crate) async fn receive(api: &ServerApi, certified_node: Option<&str>, payload: &[u8]) -> Result<Vec<u8>, String> {
     let query = Some(payload).filter(|payload| payload.len() <= QUERY_BYTES_MAX);
     let query: Option<TokenQuery> = query.and_then(|payload| serde_json::from_slice(payload).ok());
@@ -51,8 +52,9 @@ async fn respond_without_tokens(query: &TokenQuery) -> NodeTokens {
     NodeTokens::default()
 }
 
-/// Returns a node's tokens as soon as they differ from those that it has. `has_mutual_tls` is false for a server of a
-/// datacenter whose agents do not authenticate with certificates.
+/// Waits until a node's current tokens differ from the tokens that the node already has, and returns the current
+/// tokens. `has_mutual_tls` is false if this server is requesting its own tokens and the datacenter's agents do not
+/// authenticate with certificates.
 pub(super) async fn respond(
     api: &ServerApi,
     query: TokenQuery,
@@ -78,19 +80,19 @@ pub(super) async fn respond(
 }
 
 async fn issue(api: &ServerApi, needs: &Needs) -> Result<NodeTokens, ServerError> {
-    // While ACLs are not enforced, any caller could read the secrets.
+    // Issue no tokens while ACLs are not enforced, because any caller could read their secrets.
     if !api.access.enforces_acls(&api.store) {
         return Ok(NodeTokens::default());
     }
-    for _ in 0..=ATTEMPTS_MAX {
+    for _ in 0..=CONFLICT_RETRIES_MAX {
         let state = api.store.snapshot();
-        let ops = plan(api, &state, |planner| planner.issue_ops(needs, || api.env.uuid())).await;
+        let ops = plan_token_ops(api, &state, |planner| planner.issue_ops(needs, || api.env.uuid())).await;
         if ops.is_empty() {
             return Ok(NodeTokens::of(&state, &needs.node));
         }
         drop(state);
-        // A server of version 0.7 would ignore the rules of these tokens.
-        match timeout(LEVEL_TIMEOUT, api.levels.try_reach_level(SAFE_ROLLOUTS)).await {
+        // Require the feature level first, because a server of version 0.7 would ignore the rules of these tokens.
+        match timeout(FEATURE_LEVEL_WAIT_TIMEOUT, api.levels.try_reach_level(SAFE_ROLLOUTS)).await {
             Ok(Ok(())) => _ = api.server().write_documents(ops).await?,
             Ok(Err(_)) => return Ok(NodeTokens::default()),
             Err(_) => return Err(ReadError::NoLeader.into()),
@@ -99,7 +101,7 @@ async fn issue(api: &ServerApi, needs: &Needs) -> Result<NodeTokens, ServerError
     Err(ServerError::Conflict)
 }
 
-async fn plan(
+async fn plan_token_ops(
     api: &ServerApi,
     state: &Arc<State>,
     ops: impl FnOnce(Planner<'_>) -> Vec<DocumentOp>,
@@ -108,8 +110,8 @@ async fn plan(
     ops(Planner { state, grants: &grants, now_ms: api.env.clock.wall_ms() })
 }
 
-/// On the leader, withdraws the permissions that nodes may no longer have, whether or not those nodes are running. Runs
-/// until the future is dropped.
+/// While this server is the leader, removes a permission from a node's tokens once the node is no longer entitled to
+/// that permission, even if the node is not running. Runs until the future is dropped.
 pub async fn upkeep(api: Arc<ServerApi>) {
     if !api.access.settings.enabled {
         return;
@@ -128,7 +130,7 @@ pub async fn upkeep(api: Arc<ServerApi>) {
         }
         tokio::select! {
             biased;
-            _ = api.consensus.leadership_changed(&leadership) => {}
+            _ = api.consensus.wait_for_leadership_change(&leadership) => {}
             () = changed, if leadership.is_self => {}
         }
     }
@@ -139,7 +141,7 @@ async fn update_all_tokens(api: &ServerApi) -> Result<(), ServerError> {
     api.server().barrier().await?;
     let mut result = Ok(());
     for node in node_token::holders(&api.store.snapshot()) {
-        let ops = plan(api, &api.store.snapshot(), |planner| planner.upkeep_ops(&node)).await;
+        let ops = plan_token_ops(api, &api.store.snapshot(), |planner| planner.upkeep_ops(&node)).await;
         if ops.is_empty() {
             tokio::task::coop::consume_budget().await;
             continue;

@@ -1,7 +1,8 @@
-//! Node tokens: the task that requests them on each agent, and their issuance on servers. The rules are in
+//! Node tokens: each agent runs a task that requests its tokens, and the servers issue them. The rules are in
 //! [`agent_core::acl::node_token`].
 //!
-//! Each agent keeps one request open, which a server answers when the node's tokens differ from those that it has.
+//! Each agent keeps one request open. A server responds when the node's current tokens differ from the tokens that the
+//! agent already has.
 
 mod issue;
 mod request;
@@ -18,6 +19,6 @@ pub use request::run;
 #[serde(rename_all = "PascalCase", default)]
 struct TokenQuery {
     needs: Needs,
-    /// The fingerprint of the tokens that the node has. Without one, the server responds at once.
+    /// The fingerprint of the tokens that the node already has. If this is `None`, the server responds immediately.
     known: Option<String>,
 }

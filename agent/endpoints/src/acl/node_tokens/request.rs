@@ -19,18 +19,18 @@ use crate::{Api, ClientApi};
 /// The delay after a failed request.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(8));
 
-/// Requests the node's tokens, and again whenever they change. Runs until the future is dropped.
+/// Requests the node's tokens, and then watches them for changes. Runs until the future is dropped.
 pub async fn run(api: Arc<Api>) {
     let access = &api.access;
     if !access.settings.enabled {
         return;
     }
-    let (mut demands, mut backoff, mut is_current) = (access.node_token_demands(), BACKOFF, false);
+    let (mut demands, mut backoff, mut is_current) = (access.watch_node_token_request_inputs(), BACKOFF, false);
     loop {
         let has_new_demand = demands.has_changed().unwrap_or(false);
         let demand = demands.borrow_and_update().clone();
         let may_wait = std::mem::take(&mut is_current) && !has_new_demand;
-        if let Some(roster_version) = roster_without_usable_servers(&api).await {
+        if let Some(roster_version) = roster_version_if_must_wait(&api).await {
             access.finish_node_token_refresh(&demand);
             tokio::select! {
                 biased;
@@ -42,7 +42,7 @@ pub async fn run(api: Arc<Api>) {
         let known = may_wait.then(|| access.node_tokens().fingerprint.clone());
         let response = tokio::select! {
             biased;
-            response = Box::pin(send(&api, TokenQuery { needs: access.node_token_needs(&demand), known })) => response,
+            response = Box::pin(send(&api, TokenQuery { needs: access.needed_node_tokens(&demand), known })) => response,
             _ = demands.changed(), if may_wait => continue,
         };
         match response {
@@ -67,14 +67,15 @@ pub async fn run(api: Arc<Api>) {
 async fn install(api: &Api, tokens: NodeTokens) {
     if api.access.set_node_tokens(tokens).await {
         tracing::info!(tokens = ?api.access.node_tokens(), "Updated the node tokens");
-        // Registrations that ACLs blocked may now succeed. Sending fails only while the agent shuts down.
+        // Trigger a sync, because registrations that were denied by ACLs may succeed with the new tokens. Sending fails
+        // only while the agent shuts down.
         let _ = api.local.send(Input::ServersChanged).await;
     }
 }
 
-/// On a client agent, returns the version of the roster if it has no live server, or a live server of version 0.7, which
-/// would log the request as an error.
-async fn roster_without_usable_servers(api: &Api) -> Option<u64> {
+/// If this client agent should not request node tokens yet, returns the version of the gossip roster. The agent must
+/// wait while no server is alive, or while a live server runs lictor 0.7, which would log the request as an error.
+async fn roster_version_if_must_wait(api: &Api) -> Option<u64> {
     if api.identity.server {
         return None;
     }
@@ -89,7 +90,8 @@ async fn roster_without_usable_servers(api: &Api) -> Option<u64> {
         }
     }
     if has_old && !has_new {
-        // These servers cannot know a stored token, which would keep the agent from using its default token.
+        // Discard any stored node tokens. Servers that run lictor 0.7 cannot recognize these tokens, and a stored token
+        // would prevent the agent from using its default token.
         install(api, NodeTokens::default()).await;
     }
     (has_old || !has_new).then_some(roster.version)
@@ -111,6 +113,6 @@ async fn send_to_server(ClientApi { servers, .. }: &ClientApi, query: &TokenQuer
         (RequestHead::NodeTokens, RetryPolicy { until: Instant::now(), repeatable: true, limit: None });
     let call = |to| servers.pool.call_unary(to, Lane::Requests, &head, payload.clone());
     let response = servers.call_with_retries(policy, call).await.map_err(|error| error.to_string())?;
-    // The decoder's error could quote a secret.
+    // Discard the decoder's error message, because it could quote a secret.
     serde_json::from_slice(&response).map_err(|_| "the server's response is malformed".to_owned())?
 }

@@ -1,4 +1,4 @@
-//! Collects the doctor's facts about the catalog updates that ACLs deny.
+//! Collects the doctor's facts about catalog updates that were denied by ACLs.
 
 use agent_core::doctor::{Facts, Failure};
 use agent_core::local::{DeniedUpdate, LocalView};
@@ -9,7 +9,8 @@ use agent_http::message::authorize::{PERMISSION_DENIED_MESSAGE, Resource};
 pub(super) fn add_denied_updates(facts: &mut Facts, view: &LocalView, is_readable: impl Fn(Resource<'_>) -> bool) {
     let node = facts.node.clone();
     let may_read = |service_id: &str| {
-        // The name of a deregistered service is no longer known, but it is usually the same as the ID.
+        // Fall back to the ID for a deregistered service. Its name is no longer known, but is usually the same as its
+        // ID.
         let name = view.services.get(service_id).map_or(service_id, |local| &local.service.name);
         is_readable(if name.is_empty() { Resource::Node(&node) } else { Resource::Service(name) })
     };
@@ -17,7 +18,8 @@ pub(super) fn add_denied_updates(facts: &mut Facts, view: &LocalView, is_readabl
         true => format!("{kind} {id:?}"),
         false => format!("a {kind} (name hidden by ACLs)"),
     };
-    // The `discovery` check reports these services, with the remedy for a discoverer.
+    // Skip the services that a discoverer registered. The doctor's `discovery` check reports those, with a remedy
+    // specific to discoverers.
     let is_discovered = |id: &str| view.services.get(id).is_some_and(|local| local.origin == Origin::Discoverer);
     for (update, reason) in &view.denied {
         let (list, subject, service_id) = match update {
@@ -40,7 +42,7 @@ pub(super) fn add_denied_updates(facts: &mut Facts, view: &LocalView, is_readabl
                 (&mut facts.denied_agent_updates, format!("the removal of {}", label("check", id, "")), "")
             }
         };
-        // The reason names the service on which a permission is missing.
+        // Hide the detailed reason if the caller may not read the service, because the reason names that service.
         let is_hidden = !may_read(service_id) && reason.starts_with(PERMISSION_DENIED_MESSAGE);
         let cause = if is_hidden { PERMISSION_DENIED_MESSAGE } else { reason.as_str() };
         list.push(Failure { subject, cause: cause.to_owned() });

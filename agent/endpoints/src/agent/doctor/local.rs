@@ -1,4 +1,5 @@
-//! Collects the doctor's facts that need no network: certificates, ACL state, disks, backups, templates and plugins.
+//! Collects the facts that the doctor can get without the network: certificates, ACL state, disks, backups, templates
+//! and plugins.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -56,7 +57,8 @@ pub(super) fn facts(api: &Api, config: ConfigSummary) -> Facts {
         if !template.error.is_empty() {
             facts.failed_templates.push(Failure { subject, cause: template.error.clone() });
         } else if slots.contains_key(&template.source) {
-            // Such a template waits only for its plugin, which the `plugins` check reports.
+            // Report nothing for a template whose source is a plugin. It waits only for that plugin, and the doctor's
+            // `plugins` check covers plugins.
         } else if template.data_error.is_none() && template.rendered.is_empty() && !template.waits_for.is_empty() {
             let (data, needs_vault) = (template.waits_for.join(", "), template.waits_for_vault);
             facts.waiting_templates.push(WaitingTemplate { destination: subject, data, needs_vault });
@@ -95,7 +97,8 @@ fn acl_state(api: &Api) -> AclState {
     if !settings.enabled {
         return AclState::Disabled;
     }
-    // Without a leader, this server may not have received the bootstrap record yet.
+    // Report a missing bootstrap only if a leader is known. Without a leader, this server may not have received the
+    // bootstrap record yet.
     if let Api::Server(server) = api
         && server.consensus.known_leader().is_some()
         && (!api.access.enforces_acls(&server.store)
@@ -126,7 +129,7 @@ pub(super) async fn measure_disks(directories: Vec<PathBuf>) -> Vec<Result<Disk,
 }
 
 fn measure_disk(directory: &Path) -> rustix::io::Result<Disk> {
-    // The backup directory does not exist before the first backup.
+    // Measure the nearest directory that exists, because the backup directory does not exist before the first backup.
     let stats = statvfs(directory.ancestors().find(|path| path.exists()).unwrap_or(directory))?;
     Ok(Disk {
         path: directory.display().to_string(),

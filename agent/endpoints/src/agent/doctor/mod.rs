@@ -1,9 +1,9 @@
 //! `/v1/agent/doctor`: collects the facts that [`agent_core::doctor`] checks.
 //!
 //! Nothing here waits for a leader, and every probe has a deadline, because the route is needed most during an outage.
-//! The report reveals WAN details only with `operator:read`, and the names of members, services and checks only to a
-//! token that may read them. The agent recovery token sees the whole report, because it stands for the host's
-//! administrator.
+//! The report includes WAN details only if the token has `operator:read`. It includes the name of a member, service or
+//! check only if the token may read it. The agent recovery token sees the whole report, because that token represents
+//! the host's administrator.
 
 mod denials;
 mod local;
@@ -48,7 +48,7 @@ pub(crate) async fn run_checks(api: &Api, authorizer: &Authorizer, is_recovery: 
 async fn gossip_facts(api: &Api, authorizer: &Authorizer) -> Result<Gossip, ApiError> {
     let (is_encrypted, udp_blocked) =
         api.gossip.inspect(|pool| (pool.stats().encrypted, pool.udp_blocked_members())).await?;
-    let tcp_blocked = servers::probe_gossip(api).await;
+    let tcp_blocked = servers::find_gossip_unreachable_servers(api).await;
     let visible = |name: &str| match authorizer.allows(Access::Read, Resource::Node(name)) {
         true => name.to_owned(),
         false => "(name hidden by ACLs)".to_owned(),
@@ -60,7 +60,7 @@ async fn gossip_facts(api: &Api, authorizer: &Authorizer) -> Result<Gossip, ApiE
         failed: failed.map(|member| visible(&member.profile.name)).collect(),
         udp_blocked: udp_blocked.iter().map(|name| visible(name)).collect(),
         tcp_blocked: tcp_blocked.iter().map(|name| visible(name)).collect(),
-        outdated_servers: servers::below_feature_level(api).iter().map(|name| visible(name)).collect(),
+        outdated_servers: servers::servers_below_feature_level(api).iter().map(|name| visible(name)).collect(),
     })
 }
 

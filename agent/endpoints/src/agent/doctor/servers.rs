@@ -88,7 +88,8 @@ async fn request_status(api: &Api, address: SocketAddr) -> Result<ServerStatus, 
         let clock_offset_ms = Some(offset(api.env.clock.wall_ms())..=offset(sent_ms));
         return Ok(ServerStatus { has_leader, is_site, voters, clock_offset_ms });
     }
-    // The server is older than 0.7. Its list of peers includes servers that are not yet voters.
+    // The server lacks that route, so it is older than 0.7. Use its list of peers as the voters, although that list
+    // also includes servers that are not yet voters.
     let leader: String = get(api, address, "/v1/status/leader").await?.unwrap_or_default();
     let voters = get(api, address, "/v1/status/peers").await?.unwrap_or_default();
     Ok(ServerStatus { has_leader: !leader.is_empty(), is_site: false, voters, clock_offset_ms: None })
@@ -112,8 +113,9 @@ async fn get<T: DeserializeOwned>(api: &Api, address: SocketAddr, path: &str) ->
     }
 }
 
-/// The names of the live servers that lack the datacenter's feature level, which only a server knows.
-pub(super) fn below_feature_level(api: &Api) -> Vec<String> {
+/// Returns the names of the live servers whose feature level is below the datacenter's level. The list is empty on a
+/// client agent, because only servers know the datacenter's level.
+pub(super) fn servers_below_feature_level(api: &Api) -> Vec<String> {
     let Api::Server(own) = api else { return Vec::new() };
     let level = own.levels.current_level();
     let known = roster::servers_in_datacenter(&api.gossip.roster(), &api.identity.datacenter);
@@ -122,7 +124,7 @@ pub(super) fn below_feature_level(api: &Api) -> Vec<String> {
 }
 
 /// The names of the other live servers whose gossip port accepts no TCP connection.
-pub(super) async fn probe_gossip(api: &Api) -> Vec<String> {
+pub(super) async fn find_gossip_unreachable_servers(api: &Api) -> Vec<String> {
     let roster = api.gossip.roster();
     let mut probes = Vec::new();
     for member in &roster.members {

@@ -9,7 +9,8 @@ use agent_core::state::catalog::{KNOWN_CHECK_TYPES, SESSION_CHECK_TYPE};
 use agent_core::state::tables::{Check, State, fold_case};
 use serde_json::Value;
 
-/// The fields that Consul's definitions of checks have. Only a monitor or an agent acts on them, except `SessionName`.
+/// The fields of a Consul check definition. The servers act only on `SessionName`; the other fields are for an external
+/// monitor or an agent.
 const DEFINITION_FIELDS: &[&str] = &[
     "AliasNode",
     "AliasService",
@@ -88,7 +89,8 @@ impl CheckWarning {
         CheckWarning { node: check.node.clone(), id: check.id.clone(), kind: check.kind.clone(), unknown_part }
     }
 
-    /// Whether the write creates the check or changes its type. A monitor's status updates must not repeat the warning.
+    /// Whether the write creates the check or changes its type. Only such a write gets the warning, so that status
+    /// updates from an external monitor do not repeat it.
     pub(crate) fn is_new(&self, state: &State) -> bool {
         state.checks.get(&(fold_case(&self.node), self.id.clone())).is_none_or(|stored| stored.kind != self.kind)
     }

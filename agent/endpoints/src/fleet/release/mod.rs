@@ -1,4 +1,4 @@
-//! The files of releases, and a node's test of its path to the hub.
+//! Stores and serves release files, and lets a node test whether it can reach the hub.
 //!
 //! ```text
 //! upload.rs  `fleet apply` stores a file on a quorum of the hub's servers
@@ -28,7 +28,8 @@ pub(crate) const ROUTES: &[Route] = &[
         .needs(Access::Write, Resource::Fleet)
         .with_serving_location(ServingLocation::Ours),
     route!(GET "/v1/internal/release-file/" => serve::read_chunk).with_serving_location(ServingLocation::Ours),
-    route!(GET "/v1/internal/hub-contact/" => serve::test_hub).with_serving_location(ServingLocation::Ours),
+    route!(GET "/v1/internal/hub-contact/" => serve::probe_hub_and_get_stability)
+        .with_serving_location(ServingLocation::Ours),
 ];
 
 /// The path below which client agents read chunks.

@@ -8,7 +8,7 @@ use agent_compat::go::escape_path;
 use agent_core::fleet::blob::BlobRef;
 use agent_core::fleet::desired::RevisionId;
 use agent_core::fleet::release::HubContact;
-use agent_core::fleet::release::transfer::{FetchError, Stability};
+use agent_core::fleet::release::transfer::{FetchError, RevisionStability};
 use agent_runtime::release_files::StoreError;
 use hyper::StatusCode;
 use tokio::time::{sleep, timeout};
@@ -20,20 +20,22 @@ use crate::own_api::OwnApi;
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The delay before a client agent asks again for a file that its server is still getting.
-const REPEAT_DELAY: Duration = Duration::from_millis(250);
+const PENDING_FILE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The delay before an interrupted download resumes. A server has forgotten its failed transfer by then.
+/// The delay before an interrupted download resumes. By then, the server has discarded its record of the failed
+/// transfer.
 const RESUME_DELAY: Duration = Duration::from_secs(4);
 
 const MESSAGE_BYTES_MAX: usize = 99;
 
-/// Why a download has failed. The stored bytes are kept unless they were wrong. The text has less than 100 bytes.
+/// Why a download has failed. The bytes downloaded so far are kept unless they are corrupt. The error message is
+/// shorter than 100 bytes.
 #[derive(Debug, thiserror::Error)]
 pub enum DownloadError {
-    /// The servers or the hub did not provide the file, for this reason.
+    /// The servers or the hub did not provide the file. The string is the reason.
     #[error("{0}")]
     Interrupted(String),
-    /// This node cannot store the file, for this reason.
+    /// This node cannot store the file. The string is the reason.
     #[error("{0}")]
     Disk(String),
 }
@@ -60,7 +62,8 @@ impl From<StoreError> for DownloadError {
 }
 
 /// Tests the whole path to the hub, and asks whether `revision` is stable. Returns `None` if the hub does not respond
-/// within about 10 seconds. With `opens_connection`, a server also tests whether it could connect to the hub itself.
+/// within about 10 seconds. If this node is a server and `opens_connection` is true, also tests whether this server can
+/// open its own connection to the hub.
 pub async fn contact_hub(api: &Arc<Api>, revision: RevisionId, opens_connection: bool) -> Option<HubContact> {
     if let Api::Server(server) = &**api {
         return server.fleet.contact_hub(revision, opens_connection).await;
@@ -71,8 +74,8 @@ pub async fn contact_hub(api: &Arc<Api>, revision: RevisionId, opens_connection:
     if response.status != StatusCode::OK {
         return None;
     }
-    let Stability { is_stable, restarts } =
-        serde_json::from_slice::<Option<Stability>>(response.body_bytes()).ok()??;
+    let RevisionStability { is_stable, restarts } =
+        serde_json::from_slice::<Option<RevisionStability>>(response.body_bytes()).ok()??;
     Some(HubContact { is_stable, has_own_connection: false, restarts })
 }
 
@@ -80,14 +83,14 @@ pub async fn contact_hub(api: &Arc<Api>, revision: RevisionId, opens_connection:
 /// where an earlier one has stopped, and retries only while it makes progress. The future can be dropped at any time.
 ///
 /// # Errors
-/// [`DownloadError`].
+/// Returns a [`DownloadError`] if the file cannot be fetched or stored.
 pub async fn download(api: &Arc<Api>, blob: BlobRef) -> Result<PathBuf, DownloadError> {
     loop {
         if let Some(path) = api.release_files.verified_path(blob).await? {
             return Ok(path);
         }
         let before = stored_bytes(api, blob).await;
-        let Err(error) = complete_file(api, blob).await else {
+        let Err(error) = fetch_remaining_chunks(api, blob).await else {
             return api.release_files.verified_path(blob).await?.ok_or_else(|| FetchError::Damaged.into());
         };
         if matches!(error, DownloadError::Disk(_)) || stored_bytes(api, blob).await <= before {
@@ -97,7 +100,7 @@ pub async fn download(api: &Arc<Api>, blob: BlobRef) -> Result<PathBuf, Download
     }
 }
 
-async fn complete_file(api: &Arc<Api>, blob: BlobRef) -> Result<(), DownloadError> {
+async fn fetch_remaining_chunks(api: &Arc<Api>, blob: BlobRef) -> Result<(), DownloadError> {
     let Api::Server(server) = &**api else { return copy_from_servers(api, blob).await };
     while !server.fleet.fetch_release_file(blob).await? {}
     Ok(())
@@ -112,7 +115,7 @@ async fn copy_from_servers(api: &Arc<Api>, blob: BlobRef) -> Result<(), Download
         let (status, body) = (response.status, response.body_bytes().to_vec());
         drop(response);
         match status {
-            StatusCode::ACCEPTED => sleep(REPEAT_DELAY).await,
+            StatusCode::ACCEPTED => sleep(PENDING_FILE_POLL_INTERVAL).await,
             StatusCode::FORBIDDEN => return Err(interrupted("the agent token needs node:write on this node")),
             _ if body.is_empty() => return Err(interrupted("a server cannot deliver releases: upgrade it to 0.8")),
             StatusCode::OK => offset = api.release_files.append(blob, offset, body).await?,
@@ -122,7 +125,7 @@ async fn copy_from_servers(api: &Arc<Api>, blob: BlobRef) -> Result<(), Download
     Ok(())
 }
 
-/// The bytes of a file that this node's store already has, complete or partial.
+/// Returns how many bytes of a file are already in this node's store. The stored file may be complete or partial.
 pub async fn stored_bytes(api: &Arc<Api>, blob: BlobRef) -> u64 {
     api.release_files.stored_bytes(blob).await
 }

@@ -1,6 +1,6 @@
 //! Answers the client agents of a site, which authenticate with `node:write` on their own node.
 
-use agent_core::fleet::release::transfer::{FetchError, Stability};
+use agent_core::fleet::release::transfer::{FetchError, RevisionStability};
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
@@ -12,7 +12,7 @@ use crate::ServerApi;
 pub(super) async fn read_chunk(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     request.require(Access::Write, Resource::Node(request.path_after_pattern()))?;
     let chunk = parse_chunk_request(request, request.parameter("digest").unwrap_or_default())?;
-    match api.fleet.release_chunk(chunk).await {
+    match api.fleet.read_release_chunk(chunk).await {
         Ok(Some(data)) => {
             let mut response = Response::text(StatusCode::OK, data);
             response.set_header("content-type", "application/octet-stream");
@@ -27,12 +27,13 @@ pub(super) async fn read_chunk(api: &ServerApi, request: &Request) -> Result<Res
     }
 }
 
-/// Returns the hub's [`Stability`] of a revision, or `null` if the hub does not respond.
-pub(super) async fn test_hub(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+/// Returns the hub's [`RevisionStability`] of a revision, or `null` if the hub does not respond.
+pub(super) async fn probe_hub_and_get_stability(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     request.require(Access::Write, Resource::Node(request.path_after_pattern()))?;
     let revision = request.parameter("revision").unwrap_or("0").parse::<u64>();
     let revision = revision.map_err(|_| ApiError::bad_request("the ?revision= parameter must be a number"))?;
     let contact = api.fleet.contact_hub(revision, false).await;
-    let stability = contact.map(|contact| Stability { is_stable: contact.is_stable, restarts: contact.restarts });
+    let stability =
+        contact.map(|contact| RevisionStability { is_stable: contact.is_stable, restarts: contact.restarts });
     Ok(Response::json(request, api.limits.pretty, &stability))
 }

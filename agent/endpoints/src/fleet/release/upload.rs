@@ -1,7 +1,7 @@
 //! Stores the chunks of a release file on the hub's servers.
 //!
-//! The receiving server repeats each request at every other live server, with the caller's token. The response is the
-//! offset at which the upload continues, so an empty chunk at offset 0 asks what is missing.
+//! The server that receives a request forwards it to every other live server, with the caller's token. The response is
+//! the offset at which the upload continues, so a client can send an empty chunk at offset 0 to learn what is missing.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ use crate::fleet::access::LimitedCaller;
 use crate::fleet::blob::catch_up_and_require_hub;
 
 /// How long another server may take to store a chunk, which includes verifying the file after its last chunk.
-const SERVER_TIMEOUT: Duration = Duration::from_secs(15);
+const STORE_CHUNK_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub(super) async fn upload(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     catch_up_and_require_hub(api).await?;
@@ -29,25 +29,26 @@ pub(super) async fn upload(api: &ServerApi, request: &Request) -> Result<Respons
     if request.body.len() as u64 > chunk.blob.size - chunk.offset {
         return Err(ApiError::bad_request("the body extends beyond the size of the file"));
     }
-    // Every apply asks what is missing, even if it leaves the releases as they are.
+    // Do not require the permission to upload releases for an empty chunk. Every `fleet apply` sends an empty chunk to
+    // learn what is missing, even if the command changes no release.
     if let Some(caller) = LimitedCaller::of(request, Kind::Fleet)?.filter(|_| !request.body.is_empty()) {
         caller.require_release_upload()?;
     }
     let offset = match request.has_parameter("single-server") {
-        true => store_here(api, request, chunk).await?,
-        false => store_on_quorum(api, request, chunk).await?,
+        true => store_chunk_locally(api, request, chunk).await?,
+        false => store_chunk_on_quorum(api, request, chunk).await?,
     };
     Ok(Response::json(request, api.limits.pretty, &offset))
 }
 
-async fn store_here(api: &ServerApi, request: &Request, chunk: ChunkRequest) -> Result<u64, ApiError> {
-    api.fleet.renew_release_file(&chunk.blob.digest);
+async fn store_chunk_locally(api: &ServerApi, request: &Request, chunk: ChunkRequest) -> Result<u64, ApiError> {
+    api.fleet.restart_release_file_grace_period(&chunk.blob.digest);
     api.release_files.append(chunk.blob, chunk.offset, request.body.to_vec()).await.map_err(ApiError::internal)
 }
 
-async fn store_on_quorum(api: &ServerApi, request: &Request, chunk: ChunkRequest) -> Result<u64, ApiError> {
+async fn store_chunk_on_quorum(api: &ServerApi, request: &Request, chunk: ChunkRequest) -> Result<u64, ApiError> {
     let servers = api.consensus.servers();
-    let stores: Vec<_> = servers.iter().map(|server| store_on(api, request, chunk, server)).collect();
+    let stores: Vec<_> = servers.iter().map(|server| store_chunk_on_server(api, request, chunk, server)).collect();
     let results = join_all(stores).await;
     let (mut stored, mut failures) = (Vec::new(), String::new());
     for (server, result) in servers.iter().zip(results) {
@@ -60,18 +61,24 @@ async fn store_on_quorum(api: &ServerApi, request: &Request, chunk: ChunkRequest
     upload_offset(&stored).ok_or_else(|| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, message()))
 }
 
-async fn store_on(api: &ServerApi, request: &Request, chunk: ChunkRequest, server: &Server) -> Result<u64, ApiError> {
+async fn store_chunk_on_server(
+    api: &ServerApi,
+    request: &Request,
+    chunk: ChunkRequest,
+    server: &Server,
+) -> Result<u64, ApiError> {
     if server.id == api.identity.node_id {
-        return store_here(api, request, chunk).await;
+        return store_chunk_locally(api, request, chunk).await;
     }
-    // Every chunk would otherwise wait for the timeout.
+    // Fail at once if the server is not alive, because every chunk would otherwise wait for the timeout.
     if !api.gossip.roster().members.iter().any(|it| it.status == Status::Alive && *it.profile.name == *server.node) {
         return Err(ApiError::internal("the server is not alive"));
     }
     let ChunkRequest { blob, offset } = chunk;
     let uri = format!("/v1/fleet/release-file/{}?size={}&offset={offset}&single-server", blob.digest.hex(), blob.size);
     let head = RequestHead::Http(HttpHead { uri: uri.into(), ..HttpHead::of(request, &api.identity.node_name) });
-    let response = timeout(SERVER_TIMEOUT, api.servers.forward_http(server.address, &head, request.body.clone())).await;
+    let response =
+        timeout(STORE_CHUNK_TIMEOUT, api.servers.forward_http(server.address, &head, request.body.clone())).await;
     let response = response.map_err(ApiError::internal)?.map_err(ApiError::internal)?;
     match response.status {
         StatusCode::OK => serde_json::from_slice(response.body_bytes()).map_err(ApiError::internal),

@@ -1,5 +1,5 @@
-//! The client agents that join a site through the hub: the operator's routes at the hub, and the application at the
-//! site.
+//! Handles client agents that join a site through the hub. At the hub, this module serves the operator's routes. At the
+//! site, it answers a client agent's application to join.
 
 use agent_api::site::{SiteClientView, timestamp};
 use agent_cluster::ca::EnrollRequest;
@@ -18,7 +18,7 @@ use crate::enrollment::{EnrollError, issue_certificate};
 use crate::fleet::history::update_with_history;
 use crate::read::{ReadOptions, barrier};
 
-/// Relays an application to the hub, and issues a certificate if the hub admits the device.
+/// Forwards a device's application to the hub. If the hub admits the device to this site, issues a certificate.
 pub(crate) async fn answer_application(api: &ServerApi, request: LanRequest) -> LanResponse {
     let without_certificate = |outcome| LanResponse { outcome, enrollment: None };
     if api.agent_tls.uses_certificate_files() {
@@ -30,7 +30,7 @@ pub(crate) async fn answer_application(api: &ServerApi, request: LanRequest) -> 
     if !matches!(outcome, Outcome::Admitted(_)) {
         return without_certificate(outcome);
     }
-    // A lagging server may not know about a revocation.
+    // Catch up first, because a lagging server may not know about a revocation.
     if let Err(error) = api.server().barrier().await {
         return without_certificate(Outcome::Unknown(error.to_string()));
     }
@@ -56,7 +56,7 @@ fn selector<'a>(state: &State, request: &'a Request) -> Result<Selector<'a>, Api
     }
 }
 
-fn change_error(error: ClientChangeError) -> ApiError {
+fn client_change_to_api_error(error: ClientChangeError) -> ApiError {
     let status = match error {
         ClientChangeError::Unknown { .. } => StatusCode::NOT_FOUND,
         ClientChangeError::NotPending { .. } | ClientChangeError::Ambiguous { .. } => StatusCode::CONFLICT,
@@ -89,7 +89,7 @@ pub(super) async fn approve(api: &ServerApi, request: &Request) -> Result<Respon
     require_acl_write(request)?;
     let now_ms = api.env.clock.wall_ms();
     update_with_history(api, request, |state| {
-        Ok([registry::approve(state, selector(state, request)?, now_ms).map_err(change_error)?])
+        Ok([registry::approve(state, selector(state, request)?, now_ms).map_err(client_change_to_api_error)?])
     })
     .await?;
     tracing::info!(site = request.path_after_pattern(), node = request.parameter("node"), "approved a client agent");
@@ -99,7 +99,7 @@ pub(super) async fn approve(api: &ServerApi, request: &Request) -> Result<Respon
 pub(super) async fn remove(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let now_ms = api.env.clock.wall_ms();
     update_with_history(api, request, |state| {
-        Ok([registry::remove(state, selector(state, request)?, now_ms).map_err(change_error)?])
+        Ok([registry::remove(state, selector(state, request)?, now_ms).map_err(client_change_to_api_error)?])
     })
     .await?;
     tracing::info!(site = request.path_after_pattern(), node = request.parameter("node"), "removed a client agent");

@@ -5,7 +5,7 @@
 //! interrupted conversion can therefore be repeated.
 
 use agent_cluster::acl::is_delegated;
-use agent_core::ca::invitation::check_can_be_site_of;
+use agent_core::ca::invitation::check_site_eligibility;
 use agent_core::fleet::history::{self, Change, EventKind};
 use agent_core::fleet::invitation::become_hub;
 use agent_core::fleet::registry::{self, Device};
@@ -114,7 +114,7 @@ pub(super) async fn handle_conversion_at_site(api: &ServerApi, request: &Request
         return Err(ApiError::denied());
     }
     let DatacenterInfo { datacenter, ca, addresses, .. } = decode(request)?;
-    check_can_be_site_of(&datacenter, &api.identity.datacenter, &api.access.settings.primary)
+    check_site_eligibility(&datacenter, &api.identity.datacenter, &api.access.settings.primary)
         .map_err(conflict_error)?;
     let own = own_datacenter_info(api).await?;
     update(api, |state| Ok(hub::convert_to_site_op(state, &datacenter, ca.clone(), addresses.clone()))).await?;

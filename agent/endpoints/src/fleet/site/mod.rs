@@ -86,8 +86,8 @@ pub(crate) async fn update<Ops: IntoIterator<Item = DocumentOp>>(
     }
 }
 
-/// Fails unless the token has `acl:write`. Admitting a device, labeling a site and writing a policy all grant access to
-/// data, as writing a token does.
+/// Fails unless the token has `acl:write`. That permission is needed to admit a device, label a site or write a policy,
+/// because each of these actions grants access to data, just as writing a token does.
 fn require_acl_write(request: &Request) -> Result<(), ApiError> {
     request.require(Access::Write, Resource::Acl)
 }

@@ -32,7 +32,7 @@ const BATCH_DELAY: Duration = Duration::from_millis(50);
 /// The delay before the status is reported again.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(8));
 
-/// Why the leader does not have a node's status or values. Variants are only appended.
+/// Why the leader does not have a node's status or values. Add new variants only at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub(crate) enum StatusError {
     #[error("the agent token needs node:write on this node")]
@@ -51,8 +51,8 @@ pub async fn run(api: Arc<Api>) {
     let mut plugins = api.plugins.as_ref().map(|plugins| plugins.changes());
     let (mut shortages, mut update) = (api.shortages.subscribe_to_changes(), api.update_status.subscribe());
     let mut message = NodeMessage { instance: api.env.random.u64(), ..NodeMessage::default() };
-    // A server sends its status even if it is the default. In most sites the server is the only node, and the site's
-    // report would otherwise keep waiting for a status.
+    // A server sends its status even if that status has the default value. Most sites have no node besides the server,
+    // so the site's report would otherwise keep waiting for a status.
     let mut is_needed = api.identity.server;
     loop {
         (message.sequence, message.status) = (message.sequence + 1, build_node_status(&api));
@@ -98,8 +98,9 @@ fn plugin_problem(slot: &PluginSlot) -> Option<Problem> {
     Some(new_problem(ProblemKind::Plugin, &slot.name, rejection.or(state.source_error)?))
 }
 
-/// Builds this node's status. Reads the progress of applying the hub's definitions first. If that work is finished, the
-/// template and plugin results that are read next are therefore up to date.
+/// Builds this node's status. Reads the node's progress in applying the hub's definitions before reading the template
+/// and plugin results. If the progress shows that the work is finished, this order guarantees that those results are up
+/// to date.
 fn build_node_status(api: &Api) -> NodeStatus {
     let mut progress = api.hub_progress.borrow().clone();
     if let Some(update) = &*api.update_status.borrow() {
@@ -135,7 +136,7 @@ async fn keep_status_request_open(api: &Api, message: &NodeMessage) {
                 let leadership = server.consensus.leadership();
                 tokio::select! {
                     biased;
-                    _ = server.consensus.leadership_changed(&leadership) => {}
+                    _ = server.consensus.wait_for_leadership_change(&leadership) => {}
                     () = delay => {}
                 }
             }
@@ -182,7 +183,7 @@ pub(super) fn decode_status_response<E>(response: Result<Bytes, E>) -> Result<()
     postcard::from_bytes(&response.map_err(|_| StatusError::NoLeader)?).map_err(|_| StatusError::Malformed)?
 }
 
-/// Fails unless the caller may speak for `node`, a member of this datacenter.
+/// Fails unless `node` is a member of this datacenter and the caller is authorized to act for that node.
 pub(super) async fn authorize_node(
     api: &ServerApi,
     (who, token): (Option<&Principal>, &str),
@@ -192,7 +193,8 @@ pub(super) async fn authorize_node(
         Some(who) if !is_rpc_authorized(who, RpcOperation::Records { node }, &api.identity.datacenter) => {
             return Err(StatusError::Denied);
         }
-        // A request that a server forwards was already authorized by that server.
+        // Skip the token check if the certificate identifies a server, or names a client agent's node. A server has
+        // already authorized any request that it forwards.
         Some(Principal::Server { .. } | Principal::Client { node: Some(_), .. }) => true,
         Some(Principal::Client { node: None, .. } | Principal::Anonymous) | None => false,
     };
@@ -240,7 +242,7 @@ async fn hold_status_request(
     let head = RequestHead::CatalogAs(token, CatalogRequestHead::Status { node: node.to_owned(), is_forwarded: true });
     tokio::select! {
         biased;
-        _ = api.consensus.leadership_changed(&leadership) => Ok(()),
+        _ = api.consensus.wait_for_leadership_change(&leadership) => Ok(()),
         response = api.servers.call_unary(leader.address, Lane::Requests, &head, payload) => decode_status_response(response),
     }
 }

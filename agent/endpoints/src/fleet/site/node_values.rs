@@ -1,6 +1,7 @@
 //! Sends the selected values of each node's checks to the leader, which forwards them to the hub.
 //!
-//! A node authenticates as it does for its status. It keeps no backlog: after a failure, it takes fresh values.
+//! A node authenticates in the same way as for its status requests. The node keeps no backlog: after a failure, it
+//! samples new values.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,7 +40,7 @@ pub async fn run(api: Arc<Api>, prober: Arc<dyn Prober>, mut selections: watch::
     loop {
         let mut due = None;
         if !sampler.is_idle() {
-            let (values, next) = take_values(&api, &*prober, &sampler);
+            let (values, next) = sample_node_values(&api, &*prober, &sampler);
             match Box::pin(send(&api, &values)).await {
                 Ok(()) => {
                     backoff.reset();
@@ -61,22 +62,23 @@ pub async fn run(api: Arc<Api>, prober: Arc<dyn Prober>, mut selections: watch::
     }
 }
 
-fn take_values(api: &Api, prober: &dyn Prober, sampler: &Sampler) -> (NodeValues, Sampler) {
+fn sample_node_values(api: &Api, prober: &dyn Prober, sampler: &Sampler) -> (NodeValues, Sampler) {
     let view = api.local.view();
     let metrics = prober.latest_metrics(&|check| view.checks.contains_key(check));
-    let readings = metrics.iter().filter_map(|metric| reading(&api.identity.node_name, &view, metric));
+    let readings = metrics.iter().filter_map(|metric| metric_to_reading(&api.identity.node_name, &view, metric));
     sampler.sample(&readings.collect::<Vec<_>>(), api.env.now())
 }
 
-fn reading<'a>(node: &'a str, view: &'a LocalView, metric: &'a PluginMetric) -> Option<Reading<'a>> {
+fn metric_to_reading<'a>(node: &'a str, view: &'a LocalView, metric: &'a PluginMetric) -> Option<Reading<'a>> {
     let check = metric.check()?;
     let mut labels = vec![("node", node), ("service", view.checks.get(check)?.check.service_name.as_str())];
     labels.extend(metric.labels.iter().map(|(label, value)| (label.as_str(), value.as_str())));
     Some(Reading { check, metric: metric.reported_name(), labels, value: metric.value })
 }
 
-/// Whether a member is a live server of version 0.7, which would log each request as an error.
-pub(super) fn is_server_without_values(member: &Member) -> bool {
+/// Whether a member is a live server of version 0.7. Such a server would log an error for each request that carries
+/// node values.
+pub(super) fn is_server_too_old_for_node_values(member: &Member) -> bool {
     let tags = &member.profile.tags;
     member.status == Status::Alive
         && tags.get("role").is_some_and(|role| role == "consul")
@@ -87,14 +89,14 @@ async fn send(api: &Api, values: &NodeValues) -> Result<(), StatusError> {
     if values.is_empty() {
         return Ok(());
     }
-    if api.gossip.roster().members.iter().any(is_server_without_values) {
+    if api.gossip.roster().members.iter().any(is_server_too_old_for_node_values) {
         return Err(StatusError::NoLeader);
     }
     let (node, token) = (&api.identity.node_name, api.access.token(TokenUse::Agent));
     let payload = Bytes::from(postcard::to_allocvec(values).map_err(|_| StatusError::Malformed)?);
     let request = async {
         let servers = match api {
-            Api::Server(server) => return pass_to_leader(server, node, &token, payload.clone(), false).await,
+            Api::Server(server) => return queue_values_at_leader(server, node, &token, payload.clone(), false).await,
             Api::Client(client) => &client.servers,
         };
         let head =
@@ -117,10 +119,10 @@ pub(crate) async fn receive(
     if payload.len() > MESSAGE_BYTES_MAX {
         return Err(StatusError::Malformed);
     }
-    pass_to_leader(api, node, token, payload, is_forwarded).await
+    queue_values_at_leader(api, node, token, payload, is_forwarded).await
 }
 
-async fn pass_to_leader(
+async fn queue_values_at_leader(
     api: &ServerApi,
     node: &str,
     token: &str,

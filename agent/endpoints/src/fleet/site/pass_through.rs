@@ -1,4 +1,4 @@
-//! `/v1/site/NAME/agent/...`: reads the metrics, log, plugins or templates of a site's leader from the hub.
+//! `/v1/site/NAME/agent/...`: lets a caller at the hub read the metrics, log, plugins or templates of a site's leader.
 //! [`diagnostics`] serves the endpoints that concern all nodes of the site.
 //!
 //! The site authorizes the request with the caller's permissions and its own `wan.hub_policy`.
@@ -32,7 +32,7 @@ pub(super) async fn forward_to_site(
     site: &str,
     endpoint: &str,
 ) -> Result<Response, ApiError> {
-    // The other datacenters of a federation cannot reach a hub's sites.
+    // Reject requests from other WAN-federated datacenters, which must not reach a hub's sites.
     if request.is_remote_origin {
         return Err(ApiError::denied());
     }
@@ -104,7 +104,7 @@ impl ControlCharacterFilter {
         let replaced = chunk.iter().map(|byte| match (std::mem::replace(&mut self.previous, *byte), *byte) {
             (_, b'\n' | b'\t') => *byte,
             (_, 0..0x20 | 0x7f) => b' ',
-            // U+0080 to U+009F become a no-break space.
+            // Replace the control characters U+0080 to U+009F with a no-break space, U+00A0.
             (0xc2, 0x80..0xa0) => 0xa0,
             _ => *byte,
         });
@@ -123,7 +123,8 @@ pub(crate) fn is_from_hub(request: &Request) -> bool {
             || request.path.strip_prefix(AGENT_API_PREFIX).is_some_and(|name| FORWARDED_ENDPOINTS.contains(&name)))
 }
 
-/// Serves, on a site, a request that the hub forwarded. The caller's permissions apply even if ACLs are disabled here.
+/// Serves a request that the hub forwarded to this site. The caller's permissions apply even if ACLs are disabled at
+/// the site.
 pub(crate) async fn serve_hub_request(server: Arc<ServerApi>, mut request: Request) -> Result<Response, ApiError> {
     if server.limits.blocked.iter().any(|prefix| request.path.starts_with(prefix.as_str())) {
         return Err(ApiError::new(StatusCode::FORBIDDEN, "Endpoint is blocked by agent configuration"));

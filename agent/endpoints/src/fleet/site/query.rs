@@ -1,7 +1,7 @@
 //! Fleet queries: `/v1/sites`, `/v1/site/NAME` and `/v1/sites/summary`. They read the hub's memory and contact no site.
 //!
-//! Connections and reports are not in Raft, so each server has its own index. A blocking query whose index is current
-//! waits until its own result changes. A query with any other index returns immediately.
+//! Site connections and site reports are not stored in Raft, so each server keeps its own index. A blocking query that
+//! sends the current index waits until the query's result changes. A query with any other index returns immediately.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -37,7 +37,7 @@ async fn run_blocking_query<T: PartialEq>(
     let deadline = Instant::now() + options.wait;
     let mut sites = api.fleet.site_changes();
     let mut records = api.store.watch(&[Topic::documents(Collection::Site), Topic::documents(Collection::Rollout)]);
-    let evaluate = || -> (Index, T) { (api.fleet.query_index(options.index), query()) };
+    let evaluate = || -> (Index, T) { (api.fleet.blocking_query_index(options.index), query()) };
     if options.index > 0 {
         barrier(api, options.consistency).await?;
         let (index, first) = evaluate();
@@ -73,7 +73,7 @@ fn parse_bool_parameter(request: &Request, name: &str) -> Result<bool, ApiError>
     }
 }
 
-/// Parses an optional query parameter. `expected` describes the valid values in the error.
+/// Parses an optional query parameter. `expected` is a description of the valid values, for use in the error message.
 fn parse_optional_parameter<T>(
     request: &Request,
     name: &str,

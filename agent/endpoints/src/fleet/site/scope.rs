@@ -1,8 +1,8 @@
 //! The routes that a site may call at its hub or at another site. Site policies then decide which data the site sees.
 //!
-//! A route is listed only if it filters by the caller's permissions. New routes are closed to sites. Catalog writes are
-//! closed because a site could register any address and open a mesh tunnel to it. Transactions are closed because their
-//! errors reveal which keys exist.
+//! A route is listed only if its handler filters the response by the caller's permissions. A new route is closed to
+//! sites until it is listed. Catalog writes are excluded because a site could register any address and open a mesh
+//! tunnel to it. Transactions are excluded because their errors reveal which keys exist.
 
 use agent_cluster::acl::{is_delegated, is_from_site};
 use agent_core::state::{State, plugin};
@@ -40,7 +40,8 @@ const ROUTES_OPEN_TO_SITES: &[(&str, &str)] = &[
 /// Rejects a request that came over a site connection unless its route is open to that caller.
 pub(crate) fn require_route_open_to_site(api: &ServerApi, request: &Request, route: &Route) -> Result<(), ApiError> {
     let token = request.authorizer.token();
-    // Bootstrap and login yield tokens without requiring any permission, which would bypass `wan.hub_policy`.
+    // Reject ACL bootstrap and login, because they issue tokens without requiring any permission and would bypass
+    // `wan.hub_policy`.
     if is_delegated(token) && route.right == RoutePermission::Nothing && route.pattern.starts_with("/v1/acl/") {
         return Err(ApiError::new(
             StatusCode::FORBIDDEN,
@@ -85,7 +86,7 @@ pub(crate) fn require_route_open_to_site(api: &ServerApi, request: &Request, rou
     Ok(())
 }
 
-/// Rejects a hub's write to a KV key that selects the version of a plugin that the site itself declares.
+/// Rejects a hub's write to the KV key that selects a plugin's version, if the site itself declares that plugin.
 pub(crate) fn check_key_write(api: &ServerApi, request: &Request, key: &str) -> Result<(), ApiError> {
     match key.strip_prefix(plugin::KEY_PREFIX).filter(|_| is_delegated(request.authorizer.token())) {
         Some(name) if !api.fleet.hub_may_replace_plugin(name) => {

@@ -13,7 +13,7 @@ use super::AgentSource;
 
 impl GatewaySource for AgentSource {
     fn snapshot(&self, kind: &str, name: &str) -> BlockingQuery<Snapshot> {
-        self.save_restriction(&["gateway", kind, name], self.forwarded.gateway_snapshot(kind, name))
+        self.with_saved_restrictions(&["gateway", kind, name], self.forwarded.gateway_snapshot(kind, name))
     }
 
     fn external_instances(&self, service: &str) -> BlockingQuery<Vec<Endpoint>> {
@@ -28,10 +28,10 @@ impl GatewaySource for AgentSource {
     /// may hold a certificate with outdated names.
     fn listener_certificate(&self, gateway: &str) -> BlockingQuery<LeafCertificate> {
         let query = self.leaf_query(Some(Arc::new(LeafCertificates::default())), gateway);
-        self.save_restriction(&["listener certificate", gateway], query)
+        self.with_saved_restrictions(&["listener certificate", gateway], query)
     }
 
-    fn is_port_closed(&self, service: &str, port: u16) -> bool {
+    fn is_local_port_forbidden(&self, service: &str, port: u16) -> bool {
         self.api.local.view().is_port_closed_to_gateways(service, port)
     }
 

@@ -1,9 +1,9 @@
 //! The data source and the dialer of the proxies that run inside this agent.
 //!
-//! Data that this agent holds reaches the proxy as typed values: leaf certificates on every agent, and the replicated
-//! state on a server. Other queries go to a server, datacenter or peer as forwarded HTTP requests, which are authorized
-//! there. [`HttpSource`] decodes their responses. The results that calls within this datacenter need are also saved
-//! to disk.
+//! The proxy receives the data that this agent holds as typed values. Every agent holds leaf certificates, and a server
+//! also holds the replicated state. Other queries are forwarded as HTTP requests to a server, datacenter or peer, which
+//! authorizes them. [`HttpSource`] decodes the responses. Query results are also saved to disk if the proxy needs them
+//! for connections within this datacenter.
 
 mod gateway;
 pub(super) mod queries;
@@ -76,7 +76,7 @@ impl AgentSource {
     }
 
     /// The filter that omits this node from a query for failed nodes. After a network outage, the catalog briefly lists
-    /// this node as failed, although its own connections still work.
+    /// this node as failed, although the node's connections still work.
     fn other_nodes_filter(&self) -> String {
         format!("Node.Node != {:?}", self.api.identity.node_name)
     }
@@ -112,7 +112,7 @@ impl AgentSource {
         })
     }
 
-    /// Watches a leaf certificate in `own_cache`, or in the agent's cache.
+    /// Watches a leaf certificate. Uses `own_cache` if it is set, and the agent's cache otherwise.
     fn leaf_query(&self, own_cache: Option<Arc<LeafCertificates>>, service: &str) -> BlockingQuery<LeafCertificate> {
         let (source, service) = (self.clone(), service.to_owned());
         BlockingQuery::from_fn(move |index, wait| {
@@ -138,7 +138,7 @@ impl AgentSource {
             wait,
         )
         .await?;
-        // The token may have lost the permission while the query was blocked.
+        // Check `service:write` again, because the token may have lost that permission while the query was blocked.
         Box::pin(self.require_service_write(&token, &service)).await?;
         let value = LeafCertificate { chain: leaf.signed.chain.clone(), key: leaf.key.clone() };
         Ok(Response { index: leaf.index, value })
@@ -162,24 +162,25 @@ async fn read_roots(server: Arc<ServerApi>, index: Index, wait: Duration) -> Res
 
 impl ProxySource for AgentSource {
     fn leaf(&self, service: &str) -> BlockingQuery<LeafCertificate> {
-        self.save_restriction(&["leaf", service], self.leaf_query(None, service))
+        self.with_saved_restrictions(&["leaf", service], self.leaf_query(None, service))
     }
 
     fn roots(&self) -> BlockingQuery<Vec<String>> {
         let query = self.read_or_forward(self.forwarded.roots(), |server, _, index, wait| {
             Box::pin(read_roots(server, index, wait))
         });
-        self.save_restriction(&["roots"], query)
+        self.with_saved_restrictions(&["roots"], query)
     }
 
     fn settings(&self, kind: Kind, name: &str) -> BlockingQuery<ProxySettings> {
         let query = self.watch(SettingsQuery { kind, name: name.to_owned() }, self.forwarded.config_entry(kind, name));
-        self.save_restriction(&["config entry", kind.name(), name], query).map(|entry| ProxySettings::read(&entry))
+        self.with_saved_restrictions(&["config entry", kind.name(), name], query)
+            .map(|entry| ProxySettings::read(&entry))
     }
 
     fn chain(&self, service: &str, datacenter: &str) -> BlockingQuery<Chain> {
         let query = ChainQuery { service: service.to_owned(), datacenter: datacenter.to_owned() };
-        self.save_restriction(
+        self.with_saved_restrictions(
             &["chain", service, datacenter],
             self.watch(query, self.forwarded.chain(service, datacenter)),
         )
@@ -214,7 +215,8 @@ impl ProxySource for AgentSource {
             return query;
         }
         let query = query.map(|(Destination { service, datacenter, .. }, mut endpoints)| {
-            // The servers shuffle each result, which would make it look like a change.
+            // Sort the endpoints, because the servers shuffle each result, and a different order would look like a
+            // change.
             endpoints.sort();
             (service, datacenter, endpoints)
         });
@@ -232,7 +234,7 @@ impl ProxySource for AgentSource {
 
     fn inbound_policy(&self, service: &str) -> BlockingQuery<Option<InboundPolicy>> {
         let query = self.watch(PolicyQuery(service.to_owned()), self.forwarded.inbound_policy(service));
-        self.save_restriction(&["inbound policy", service], query)
+        self.with_saved_restrictions(&["inbound policy", service], query)
     }
 
     fn intention_changes(&self, service: &str) -> BlockingQuery<()> {
@@ -252,8 +254,8 @@ impl ProxySource for AgentSource {
         })
     }
 
-    fn peer_of<'a>(&'a self, trust_domain: &'a str) -> BoxFuture<'a, Result<Option<String>, Error>> {
-        let Some(server) = self.server() else { return self.forwarded.peer_of(trust_domain) };
+    fn peer_for_trust_domain<'a>(&'a self, trust_domain: &'a str) -> BoxFuture<'a, Result<Option<String>, Error>> {
+        let Some(server) = self.server() else { return self.forwarded.peer_for_trust_domain(trust_domain) };
         Box::pin(async move {
             barrier(server, Consistency::Stale).await?;
             Ok(server.store.read(|state| state.peer_by_trust_domain(trust_domain)).map(|peer| peer.name))

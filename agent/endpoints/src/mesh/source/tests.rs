@@ -14,7 +14,8 @@ use crate::tests::api_with_acls;
 
 const ALL_SERVICES_RULES: &str = r#"service_prefix "" { policy = "write" } node_prefix "" { policy = "read" }"#;
 
-/// A server that denies by default. `db` has config entries, and a passing, a warning and a critical proxy.
+/// A server whose default policy is deny. The service `db` has config entries and three proxies: one passing, one
+/// warning and one critical.
 struct MeshFixture {
     api: Arc<Api>,
     root: String,
@@ -85,8 +86,8 @@ async fn assert_same_result<T: PartialEq>(
     direct.ok()
 }
 
-/// Compares the in-process and HTTP results of every query. Returns whether the token gets the leaf certificate, the
-/// chain and the intentions of `db`, and how many instances the token sees.
+/// Compares the in-process and HTTP results of every query. Returns whether the token can read each of `db`'s leaf
+/// certificate, discovery chain and intentions, followed by the number of instances that the token can see.
 async fn assert_in_process_matches_http(source: &AgentSource) -> (bool, bool, bool, Option<usize>) {
     assert!(assert_same_result(source, |source| source.roots()).await.is_some());
     for (kind, name) in [(Kind::ServiceDefaults, "DB"), (Kind::ProxyDefaults, "global"), (Kind::Mesh, "global")] {
@@ -137,7 +138,7 @@ async fn in_process_queries_return_the_same_results_as_http_for_every_token() {
 }
 
 #[tokio::test]
-async fn a_blocking_query_respects_token_permissions_that_change_while_it_waits() {
+async fn a_token_permission_change_applies_to_a_blocking_query_that_is_already_waiting() {
     let world = MeshFixture::new().await;
     let (token, policy) = world.token(ALL_SERVICES_RULES).await;
     let source = world.source(&token);
@@ -148,7 +149,8 @@ async fn a_blocking_query_respects_token_permissions_that_change_while_it_waits(
     assert!(blocked.as_mut().now_or_never().is_none());
 
     world.put(&format!("acl/policy/{policy}"), json!({"Name": "nothing", "Rules": ""})).await;
-    // Another token puts a new certificate into the shared cache.
+    // Change the CA's configuration, and then request `db`'s certificate with the root token. That puts a new
+    // certificate into the shared cache.
     source
         .server()
         .unwrap()

@@ -1,5 +1,5 @@
-//! Tests of HTTP checks against devices whose responses Go's client accepts and hyper's client rejects. Checks that
-//! pass here also pass in Consul.
+//! Tests of HTTP checks against devices with malformed responses, which Go's client accepts but hyper's client rejects.
+//! Checks that pass here also pass in Consul.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -97,7 +97,7 @@ async fn unescaped_urls_are_accepted_and_escaped() {
 }
 
 #[tokio::test]
-async fn redirects_to_unescaped_and_relative_urls_are_followed() {
+async fn a_redirect_is_followed_even_if_its_url_is_unescaped_or_relative() {
     for (location, sent) in [("/get state", "/get%20state"), ("?cmd=\"x\"", "/start?cmd=%22x%22"), ("a/../b", "/b")] {
         let device = start_mock_device(move |line| match line.starts_with("GET /start HTTP") {
             true => format!("HTTP/1.1 302 Found\r\nLocation : {location}\r\n\r\n").into_bytes(),

@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn redirect_locations_resolve_against_the_base_url() {
+    fn a_redirect_location_is_resolved_against_the_base_url() {
         let from = Url::parse("https://u:p@h:1/a/b?q").expect("a URL");
         for (location, expected) in [
             ("/c d", "https://h:1/c%20d"),
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn splits_host_and_port() {
+    fn the_url_parser_separates_host_and_port() {
         for (text, name, port) in [
             ("http://h", "h", None),
             ("http://h:", "h", None),

@@ -1,4 +1,4 @@
-//! Specific faults that random seeds reach rarely or cannot check.
+//! Tests for specific faults that the randomized tests rarely produce or cannot check.
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ async fn cluster_with_writes(servers: usize, count: usize) -> SimulatedCluster {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_server_restarted_without_its_peers_reports_whether_its_data_is_outdated() {
+async fn a_restarted_server_knows_whether_it_is_behind_even_if_its_peers_are_down() {
     for (pause, is_behind) in [(IDLE_TIME, false), (Duration::from_millis(20), true)] {
         let mut world = cluster_with_writes(3, 5).await;
         sleep(pause).await;
@@ -43,7 +43,7 @@ async fn a_server_restarted_without_its_peers_reports_whether_its_data_is_outdat
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_idle_servers_corrupt_last_record_is_reported_as_damage_not_as_a_torn_write() {
+async fn an_idle_server_does_not_mistake_a_corrupt_last_record_for_a_torn_write() {
     let mut world = cluster_with_writes(1, 3).await;
     sleep(IDLE_TIME).await;
     world.cut_power(&[0]).await;
@@ -168,7 +168,7 @@ async fn a_follower_catches_up_even_if_the_leaders_large_snapshot_file_is_damage
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_entry_that_is_damaged_while_the_server_runs_is_not_returned() {
+async fn reading_an_entry_fails_if_the_database_is_corrupted_at_runtime() {
     let mut world = cluster_with_writes(1, 0).await;
     // Write more than the page cache holds.
     assert!(world.write(0, &[400_000; 6]).await);
@@ -224,7 +224,7 @@ async fn a_new_server_is_not_promoted_to_voter_until_it_has_caught_up() {
     let mut world = cluster_with_writes(2, 5).await;
     let new = start_new_server(&mut world).await;
     let promote = Change::Promote(new.to_string());
-    // The server has received a heartbeat, but no entries.
+    // Put the new server in the state that it has after receiving a heartbeat but no entries.
     world.server(new).inner.record_first_leader_index(world.server(0).inner.log.newest_log_id()).await.unwrap();
     world.stop(new).await;
     world.server(0).change(&Change::Add(server_identity(new))).await.unwrap();
@@ -248,7 +248,7 @@ async fn a_new_server_is_not_ready_until_it_has_caught_up() {
     sleep(IDLE_TIME).await;
     assert!(!store.is_ready() && !store.is_behind());
 
-    // The first leader had uncommitted entries that no later leader has.
+    // Simulate contact with a first leader that has uncommitted entries. No later leader has those entries.
     world.server(new).inner.record_first_leader_index(Some(log_id(1, 99))).await.unwrap();
     assert!(store.is_behind());
     world.server(0).change(&Change::Add(server_identity(new))).await.unwrap();

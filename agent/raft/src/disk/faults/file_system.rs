@@ -91,7 +91,7 @@ impl Volume {
     }
 }
 
-/// Resizes `bytes` like `Vec::resize`, which is slow without full optimization.
+/// Resizes `bytes`. Avoids `Vec::resize`, which is slow without full optimization.
 fn set_length(bytes: &mut Vec<u8>, length: usize) {
     bytes.truncate(length);
     bytes.extend_from_slice(&vec![0; length - bytes.len()]);
@@ -127,7 +127,7 @@ impl FileSystem {
         FileDisk::start(|| Ok(dir), Tuning { commit_pause, ..Tuning::default() }, OnDamage::Fail).await
     }
 
-    /// Allows this many more changes and syncs, then fails all of them.
+    /// Allows `operations` more changes and syncs, and then fails every later change and sync.
     pub fn cut_power_after(&self, operations: u64) {
         self.volume().operations_left = Some(operations);
     }
@@ -137,7 +137,7 @@ impl FileSystem {
     }
 
     /// Blocks all I/O while the guard lives.
-    pub fn block_io(&self) -> impl Sized + '_ {
+    pub fn pause_io(&self) -> impl Sized + '_ {
         self.volume()
     }
 
@@ -153,7 +153,7 @@ impl FileSystem {
         self.volume().capacity_bytes = Some(capacity_bytes);
     }
 
-    /// Starts a fault after this many more changes and syncs.
+    /// Starts `fault` after `operations` more changes and syncs.
     pub fn fail_after(&self, fault: Fault, operations: u64) {
         self.volume().fault = Some((fault, operations));
     }
@@ -162,8 +162,8 @@ impl FileSystem {
         self.volume().fault = None;
     }
 
-    /// Returns the files as a power cut would leave them. Each unsynced block is written, unwritten, torn, zeroed or
-    /// garbled.
+    /// Returns the files as a power cut would leave them. Each unsynced block either has its new content, keeps its old
+    /// content, or is torn, zeroed or garbled.
     pub fn after_power_cut(&self, random: &mut SmallRng) -> FileSystem {
         let volume = self.volume();
         let names = volume.unsynced_names.get(random.random_range(0..=volume.unsynced_names.len()));

@@ -1,4 +1,5 @@
-//! The golden data directories of every disk format, and power cuts at every step of creating or migrating one.
+//! Tests that a golden data directory of every disk format can be opened. Also tests a power cut at every step of
+//! creating or migrating a data directory.
 
 use std::fs;
 use std::process::Command;
@@ -25,7 +26,7 @@ fn golden_directory(name: &str) -> FileSystem {
 }
 
 /// Returns the metadata, the log entries and the first chunk of the snapshot.
-fn contents(files: &FileSystem) -> Result<(DiskState, Vec<Bytes>, Option<Vec<u8>>), OpenError> {
+fn read_stored_contents(files: &FileSystem) -> Result<(DiskState, Vec<Bytes>, Option<Vec<u8>>), OpenError> {
     let mut storage = open::open(&files.dir(), 1 << 20, OnDamage::Fail)?;
     let snapshot = storage.read_snapshot().unwrap().map(|snapshot| snapshot.data.chunk_at(0).unwrap());
     Ok((storage.load().unwrap(), storage.read(0, u64::MAX, usize::MAX).unwrap(), snapshot))
@@ -42,7 +43,7 @@ fn manifest_formats(files: &FileSystem) -> [Option<u8>; 2] {
 
 fn assert_survives_every_power_cut(original: &FileSystem) {
     let before = original.files();
-    let expected = contents(original).unwrap();
+    let expected = read_stored_contents(original).unwrap();
     for cut in 0.. {
         let files = FileSystem::from_files(before.clone());
         files.cut_power_after(cut);
@@ -50,7 +51,8 @@ fn assert_survives_every_power_cut(original: &FileSystem) {
             return assert!(cut > 50);
         }
         let files = files.after_power_cut(&mut SmallRng::seed_from_u64(cut));
-        // The previous lictor version must find either its own files, unchanged, or a format that it rejects.
+        // If the previous lictor version is started after the power cut, it must find either its own files unchanged or
+        // a format version that it rejects.
         let after = files.files();
         if !before.iter().all(|(name, bytes)| after.get(name) == Some(bytes)) {
             assert_eq!(
@@ -58,7 +60,7 @@ fn assert_survives_every_power_cut(original: &FileSystem) {
                 [BASE_FORMAT_VERSION]
             );
         }
-        assert!(contents(&files).unwrap() == expected, "cut after {cut} operations");
+        assert!(read_stored_contents(&files).unwrap() == expected, "cut after {cut} operations");
         assert!(files.files().keys().eq(original.files().keys()), "cut after {cut} operations");
     }
 }
@@ -79,7 +81,7 @@ fn migration_from_format_3_survives_a_power_cut_at_any_point() {
 }
 
 #[test]
-fn a_snapshot_stored_in_a_format_1_database_is_migrated() {
+fn migration_from_format_1_keeps_the_snapshot() {
     let (files, state) = (golden_directory("format-2"), encoding::encode(&State::default()));
     let redb = legacy_database(&files);
     let transaction = redb.begin_write().unwrap();
@@ -95,7 +97,7 @@ fn a_snapshot_stored_in_a_format_1_database_is_migrated() {
     transaction.commit().unwrap();
     drop(redb);
 
-    assert_eq!(contents(&files).unwrap().2, Some(state));
+    assert_eq!(read_stored_contents(&files).unwrap().2, Some(state));
 }
 
 #[test]
@@ -104,7 +106,7 @@ fn migration_fails_without_writing_anything_if_the_old_files_are_damaged() {
         let files = golden_directory(name);
         files.flip_bits_in(file, "value 110");
 
-        let error = contents(&files).map(drop).unwrap_err().to_string();
+        let error = read_stored_contents(&files).map(drop).unwrap_err().to_string();
 
         assert!(error.starts_with(&format!("raft/{file} is damaged")), "{error}");
         assert_eq!(files.written_bytes(), 0);
@@ -119,13 +121,16 @@ fn a_damaged_journal_of_format_3_can_be_salvaged() {
     let (first, last) = Inspection { dir: files.dir() }.salvage(true).unwrap().lost.unwrap();
 
     assert!(last - first + 1 >= 90);
-    assert_eq!(contents(&files).unwrap().1, contents(&golden_directory("format-3")).unwrap().1[..first as usize]);
+    assert_eq!(
+        read_stored_contents(&files).unwrap().1,
+        read_stored_contents(&golden_directory("format-3")).unwrap().1[..first as usize]
+    );
 }
 
 #[test]
 fn a_newer_format_is_rejected_and_not_repaired() {
     let files = FileSystem::default();
-    contents(&files).unwrap();
+    read_stored_contents(&files).unwrap();
     files.edit(manifest::MANIFEST_FILE_NAMES[1], |block| {
         block[0] = FORMAT_VERSION + 1;
         checksum::write_checksum(block);
@@ -140,18 +145,18 @@ fn a_newer_format_is_rejected_and_not_repaired() {
 }
 
 #[test]
-fn opening_a_directory_keeps_its_format() {
+fn opening_a_data_dir_does_not_change_its_format_version() {
     for (name, format) in [("format-4", 4), ("format-5", 5)] {
         let files = golden_directory(name);
-        contents(&files).unwrap();
+        read_stored_contents(&files).unwrap();
         assert_eq!(manifest_formats(&files), [Some(format); 2], "{name}");
     }
 }
 
 #[test]
-fn raising_the_format_survives_a_power_cut_at_any_point() {
+fn a_format_upgrade_survives_a_power_cut_at_any_point() {
     let original = golden_directory("format-4");
-    let expected = contents(&original).unwrap();
+    let expected = read_stored_contents(&original).unwrap();
     for cut in 0.. {
         let files = FileSystem::from_files(original.files());
         let mut storage = open::open(&files.dir(), 1 << 20, OnDamage::Fail).unwrap();
@@ -159,7 +164,7 @@ fn raising_the_format_survives_a_power_cut_at_any_point() {
         let is_raised = storage.write([Op::Format(5)]).is_ok();
         let files = files.after_power_cut(&mut SmallRng::seed_from_u64(cut));
 
-        assert!(contents(&files).unwrap() == expected, "cut after {cut} operations");
+        assert!(read_stored_contents(&files).unwrap() == expected, "cut after {cut} operations");
         let [a, b] = manifest_formats(&files);
         assert_eq!(a, b, "cut after {cut} operations");
         if is_raised {
@@ -169,7 +174,7 @@ fn raising_the_format_survives_a_power_cut_at_any_point() {
 }
 
 #[test]
-fn a_repair_keeps_the_format() {
+fn a_repair_does_not_change_the_format_version() {
     let files = golden_directory("format-4");
     open::open(&files.dir(), 1 << 20, OnDamage::Fail).unwrap().write([Op::Format(5)]).unwrap();
 

@@ -35,8 +35,8 @@ fn three_servers_recover_from_full_or_failing_disks() {
     run_seeds(async |seed| run_disk_outage_scenario(seed, 3).await);
 }
 
-/// Runs a scenario in which disks stop accepting writes at a random step, perhaps across a restart, and recover while
-/// the servers run.
+/// Runs a scenario in which disks stop accepting writes at a random step. The fault may last through a server restart.
+/// The disks then recover while the servers are running.
 async fn run_disk_outage_scenario(seed: u64, servers: usize) -> &'static str {
     let mut world = SimulatedCluster::new(seed, servers).await;
     run_random_workload(&mut world).await;
@@ -132,7 +132,7 @@ async fn run_three_server_scenario(seed: u64) -> &'static str {
     let [victim, lagging, witness] = ids;
     run_random_workload(&mut world).await;
     if world.random.random_bool(0.7) {
-        // From here on, only `victim`, whose disk will be damaged, and `witness` store new writes.
+        // Stop `lagging`, so that new writes are stored only on `witness` and on `victim`, whose disk will be damaged.
         shut_down(&mut world, &[lagging]).await;
         world.converge().await;
         run_random_workload(&mut world).await;
@@ -192,7 +192,8 @@ async fn run_random_workload(world: &mut SimulatedCluster) {
     }
 }
 
-/// Stops servers cleanly, or cuts their power when idle, right after a write, or during writes.
+/// Shuts down servers in a randomly chosen way: a clean stop, or a power cut while they are idle, right after a write,
+/// or during writes.
 async fn shut_down(world: &mut SimulatedCluster, ids: &[usize]) {
     match world.random.random_range(0..6) {
         0 => {
@@ -210,7 +211,8 @@ async fn shut_down(world: &mut SimulatedCluster, ids: &[usize]) {
     world.cut_power(ids).await;
 }
 
-/// Sometimes cuts the power during a start, which may include a repair.
+/// Randomly either does nothing, or starts the server and cuts its power during startup. The startup may include a
+/// repair.
 async fn maybe_cut_power_during_start(world: &mut SimulatedCluster, id: usize) {
     if world.random.random_bool(0.4) {
         world.files[id].cut_power_after(world.random.random_range(0..200));

@@ -25,20 +25,20 @@ use crate::disk::{
 use crate::{Config, Consensus, ReadMode, ResponseFuture, Rpc, Server, Timing, Transport, TransportError, runtime};
 
 /// The production writer, driven by timers instead of a thread.
-struct TimedDisk {
+struct TimerDrivenDisk {
     writer: Arc<Mutex<Option<Writer>>>,
     committed: PendingCommit,
     health: Arc<Health>,
     files: FileSystem,
 }
 
-impl TimedDisk {
+impl TimerDrivenDisk {
     fn query<T>(&self, read: impl Fn(&mut Storage) -> io::Result<T>) -> io::Result<T> {
         self.writer.lock().unwrap().as_mut().ok_or_else(disk_closed_error)?.read_storage(read)
     }
 }
 
-impl Disk for TimedDisk {
+impl Disk for TimerDrivenDisk {
     fn load(&self) -> BoxFuture<'_, io::Result<DiskState>> {
         Box::pin(async { self.query(Storage::load) })
     }
@@ -153,7 +153,7 @@ impl SimulatedCluster {
         let (files, on_damage) = (self.files[id].clone(), OnDamage::Repair { expects_other_voters: !self.bootstrap });
         let writer = Writer::open(files.dir(), 256 << 10, on_damage).map_err(|error| error.to_string())?;
         let (health, writer) = (writer.health(), Arc::new(Mutex::new(Some(writer))));
-        Ok(Arc::new(TimedDisk { writer, committed: PendingCommit::default(), health, files }))
+        Ok(Arc::new(TimerDrivenDisk { writer, committed: PendingCommit::default(), health, files }))
     }
 
     pub async fn start(&self, id: usize) -> Result<(), String> {

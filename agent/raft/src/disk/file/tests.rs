@@ -55,8 +55,8 @@ async fn initialized_files() -> FileSystem {
     files
 }
 
-/// Writes singly and in groups, more than the journal holds, with a snapshot midway. Returns the number of acknowledged
-/// writes.
+/// Sends single writes and groups of concurrent writes, and triggers a snapshot midway. The total data exceeds the
+/// journal's capacity. Returns the number of acknowledged writes.
 async fn run_workload(files: &FileSystem) -> u64 {
     let Ok((consensus, _)) = start(files).await else { return 0 };
     let mut acknowledged = 0;
@@ -70,7 +70,7 @@ async fn run_workload(files: &FileSystem) -> u64 {
             .collect();
         sent += group;
         if group == 3 {
-            // A failed disk rejects the snapshot, and the writes then fail too.
+            // Ignore a snapshot error: if the disk has failed, the writes fail too.
             consensus.inner.raft.trigger().snapshot().await.ok();
         }
         for write in writes {
@@ -167,7 +167,7 @@ async fn a_pending_entry_is_readable_while_the_disk_is_failing() {
 }
 
 #[tokio::test]
-async fn writes_do_not_resume_after_a_disk_fault_if_an_acknowledged_entry_was_lost() {
+async fn a_pending_write_fails_if_a_disk_fault_destroyed_an_acknowledged_entry() {
     let files = initialized_files().await;
     let disk = files.open_disk(Duration::ZERO).await.unwrap();
     submit(&disk, Op::Append(vec![(1, Bytes::from(*b"acknowledged"))])).await;
@@ -197,7 +197,7 @@ async fn the_fsync_batching_delay_applies_only_to_concurrent_writes() {
 
     // Queue two more writes while one is in progress, so that the writer sees concurrency.
     let waiting = {
-        let _held = files.block_io();
+        let _held = files.pause_io();
         let (sender, answers) = std::sync::mpsc::channel();
         for index in 2..5 {
             let sender = sender.clone();
@@ -217,7 +217,7 @@ async fn the_fsync_batching_delay_applies_only_to_concurrent_writes() {
 }
 
 #[tokio::test]
-async fn the_journal_is_flushed_to_the_database_when_full_or_on_a_read() {
+async fn the_journal_is_flushed_to_the_database_when_it_is_full_or_the_log_is_read() {
     let files = initialized_files().await;
     let disk = files.open_disk(Duration::ZERO).await.unwrap();
     let entry = |index| (index, Bytes::from(vec![index as u8; 60_000]));
@@ -285,7 +285,7 @@ async fn an_interrupted_initialization_is_discarded() {
 }
 
 #[tokio::test]
-async fn the_error_names_a_data_dir_that_cannot_be_created() {
+async fn the_error_includes_the_path_if_the_data_dir_cannot_be_created() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("file"), b"").unwrap();
 
@@ -358,7 +358,8 @@ async fn the_disk_format_follows_the_feature_level() {
         assert_eq!(formats(), [format; 2], "level {level}");
     }
 
-    // A crash can leave the level in the log without its format. The next start raises the format.
+    // Simulate a crash after the feature level was written to the log but before the disk format was raised. The next
+    // start must raise the format.
     for name in manifest::MANIFEST_FILE_NAMES {
         files.edit(name, |block| {
             block[0] = 4;

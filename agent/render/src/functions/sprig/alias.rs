@@ -1,8 +1,8 @@
 //! Aliases of Sprig functions.
 //!
-//! Most aliases start with `must`. In Sprig, a `must` function returns an error where its base function panics. Here,
-//! both return the error. Some base functions, such as `toDate`, return an empty value on failure; their `must`
-//! variants are separate functions, not aliases.
+//! Most aliases start with `must`. In Sprig, a `must` function returns an error in the cases where its base function
+//! panics. In this implementation, both functions return the error. Some base functions, such as `toDate`, return an
+//! empty value on failure; their `must` variants are separate functions, not aliases.
 
 use super::super::Function;
 use super::{convert, date, dict, list, text};

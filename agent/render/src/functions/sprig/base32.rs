@@ -19,7 +19,7 @@ pub fn encode(bytes: &[u8]) -> String {
 /// Decodes a string, skipping line breaks.
 ///
 /// # Errors
-/// `illegal base32 data at input byte N`.
+/// Returns `illegal base32 data at input byte N` if the input is invalid.
 pub fn decode(text: &[u8]) -> Result<Vec<u8>, String> {
     let illegal = |at: usize| format!("illegal base32 data at input byte {at}");
     let symbols: Vec<(usize, u8)> =
@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_report_the_input_offset() {
+    fn a_decoding_error_includes_the_input_offset() {
         for (text, at) in
             [("my======", 0), ("MZXW6YT1", 7), ("MZXW6YTBOI", 8), ("M=======", 0), ("MY======MY======", 0)]
         {
@@ -77,7 +77,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn arbitrary_bytes_round_trip(bytes in prop::collection::vec(any::<u8>(), 0..50)) {
+        fn arbitrary_bytes_are_unchanged_after_encoding_and_decoding(bytes in prop::collection::vec(any::<u8>(), 0..50)) {
             prop_assert_eq!(decode(encode(&bytes).as_bytes()), Ok(bytes));
         }
     }

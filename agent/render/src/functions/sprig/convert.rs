@@ -150,7 +150,7 @@ pub fn to_integer(value: &Value) -> i64 {
         Value::Uint(number) => i64::try_from(*number).unwrap_or(i64::MAX),
         Value::Float(number) => *number as i64,
         Value::Bool(on) => i64::from(*on),
-        Value::Text(text) => go::int_literal(&text.chars()).unwrap_or_else(|_| to_float(value) as i64),
+        Value::Text(text) => go::parse_int_literal(&text.chars()).unwrap_or_else(|_| to_float(value) as i64),
         _ => 0,
     }
 }

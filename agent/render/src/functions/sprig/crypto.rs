@@ -10,7 +10,7 @@ use super::super::{ANY_ARGUMENT_COUNT, Function, Scope, function, variadic};
 use crate::answer::field_text;
 use crate::language::{FunctionError, Shape, Value};
 
-static CERTIFICATE: Shape = Shape { name: "sprig.certificate", fields: &["Cert", "Key"] };
+static CERTIFICATE_SHAPE: Shape = Shape { name: "sprig.certificate", fields: &["Cert", "Key"] };
 
 /// The types of private keys that can be generated.
 #[derive(Clone, Copy, Debug)]
@@ -62,7 +62,7 @@ pub const FUNCTIONS: &[Function] = &[
         };
         let (certificate, key) = (decoded(0, "certificate")?, decoded(1, "private key")?);
         scope.host.validate_certificate(&certificate, &key)?;
-        Ok(Value::record(&CERTIFICATE, vec![Value::from(certificate), Value::from(key)]))
+        Ok(Value::record(&CERTIFICATE_SHAPE, vec![Value::from(certificate), Value::from(key)]))
     }),
     function("genCA", 2, generate_ca),
     function("genCAWithKey", 3, generate_ca),
@@ -113,8 +113,8 @@ fn generate_self_signed_certificate(scope: &mut Scope<'_>, given: &Arguments<'_>
 /// Generates a CA-signed certificate from the arguments `NAME ADDRESSES DNS_NAMES DAYS CA [KEY]`.
 fn generate_signed_certificate(scope: &mut Scope<'_>, given: &Arguments<'_>) -> Result<Value, FunctionError> {
     let ca = given.value(4);
-    if ca.type_name() != CERTIFICATE.name {
-        return Err(wrong_type(CERTIFICATE.name, ca));
+    if ca.type_name() != CERTIFICATE_SHAPE.name {
+        return Err(wrong_type(CERTIFICATE_SHAPE.name, ca));
     }
     let issuer = Issuer::Ca { certificate: field_text(ca, "Cert"), key: field_text(ca, "Key") };
     issue(scope, leaf_certificate_request(given, given_or_generated_key(scope, given, 5)?, issuer)?)
@@ -150,5 +150,5 @@ fn given_or_generated_key(scope: &Scope<'_>, given: &Arguments<'_>, place: usize
 
 fn issue(scope: &Scope<'_>, request: CertificateRequest) -> Result<Value, FunctionError> {
     let certificate = scope.host.issue_certificate(&request)?;
-    Ok(Value::record(&CERTIFICATE, vec![Value::from(certificate), Value::from(request.key)]))
+    Ok(Value::record(&CERTIFICATE_SHAPE, vec![Value::from(certificate), Value::from(request.key)]))
 }

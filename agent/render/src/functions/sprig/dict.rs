@@ -1,7 +1,7 @@
 //! Sprig's dictionary functions.
 //!
-//! Values are immutable here. The [`MAP_MODIFYING_FUNCTIONS`] return a copy, which the evaluator substitutes for the
-//! original.
+//! Template values are immutable, so the [`MAP_MODIFYING_FUNCTIONS`] return a modified copy of the map. The evaluator
+//! then uses that copy in place of the original.
 
 use std::collections::BTreeMap;
 
@@ -85,7 +85,7 @@ pub const FUNCTIONS: &[Function] = &[
     function("values", 1, |_, given| Ok(Value::list(map_argument(given, 0)?.entries.values().cloned()))),
 ];
 
-/// Returns a copy of a value whose maps can be modified independently of the original's.
+/// Copies a value recursively, so that modifying a map in the copy does not affect the original.
 fn deep_copy(value: &Value) -> Value {
     match value {
         Value::List(items) => Value::list(items.iter().map(deep_copy)),

@@ -97,10 +97,11 @@ pub const FUNCTIONS: &[Function] = &[
     }),
 ];
 
-/// Splits a string into at most `most` parts; the last contains the remainder. An empty separator splits into
-/// characters.
+/// Splits a string into at most `most` parts. The last part contains the rest of the string. With an empty separator,
+/// the string is split into characters.
 fn split_at_most<'t>(text: &'t str, separator: &'t str, most: usize) -> impl Iterator<Item = &'t str> {
-    // Rust also matches an empty separator before the first character and after the last.
+    // With an empty separator, `splitn` also yields an empty part before the first character and after the last. Leave
+    // out both parts.
     let (most, skipped) = if separator.is_empty() { (most.min(text.chars().count()) + 1, 1) } else { (most, 0) };
     text.splitn(most, separator).skip(skipped)
 }

@@ -1,7 +1,8 @@
 //! The Sprig functions that consul-template provides as `sprig_name`, and newer confd as `name`.
 //!
-//! All are deterministic except those in `crypto` and `random`, and `ago` and `durationRound`, which can read the
-//! clock. As in consul-template, Sprig's other functions that read the clock, the environment or DNS are omitted.
+//! The functions are deterministic, with these exceptions: the functions in the `crypto` and `random` modules use
+//! randomness, and `ago` and `durationRound` can read the clock. As in consul-template, Sprig's other functions that
+//! read the clock, the environment or DNS are omitted.
 
 mod alias;
 mod base32;

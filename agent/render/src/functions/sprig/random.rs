@@ -1,4 +1,4 @@
-//! Sprig's random functions. Their results change at every render, so each render rewrites the file.
+//! Sprig's random functions. Their results change at every render, so each render rewrites the template's output file.
 
 use super::super::{Function, function};
 use crate::language::Value;

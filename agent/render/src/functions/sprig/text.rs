@@ -145,7 +145,8 @@ fn abbreviate(text: &str, offset: usize, width: usize) -> String {
     let part = |start: usize, length: usize| text.chars().skip(start).take(length).collect::<String>();
     let kept = width - 3;
     match offset.min(count - kept) {
-        // Replacing so few characters with dots would save nothing.
+        // Keep the start of the string, because replacing at most 4 leading characters with `...` would save almost
+        // nothing.
         0..=4 => format!("{}...", part(0, kept)),
         start if start == count - kept => format!("...{}", part(start, kept)),
         start => format!("...{}...", part(start, kept - 3)),

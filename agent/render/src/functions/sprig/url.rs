@@ -102,8 +102,8 @@ fn join_url(parts: &BTreeMap<Key, Value>) -> Result<String, FunctionError> {
         url.extend([&scheme, ":"]);
     }
     if opaque.is_empty() {
-        // Write `//` even without a host in two cases: between a scheme and a path, as in a file URL, and before a path
-        // that would otherwise be parsed as a host.
+        // `//` normally precedes a host. Two kinds of URL need `//` even without a host: a URL with a scheme and a
+        // path, such as `file:///etc`, and a URL whose path starts with `//` and would otherwise be parsed as a host.
         let is_named = !host.is_empty() || !userinfo.is_empty();
         if is_named || !scheme.is_empty() && !path.is_empty() || path.starts_with("//") {
             url.push_str("//");

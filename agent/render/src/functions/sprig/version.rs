@@ -6,7 +6,7 @@ use std::fmt;
 use super::super::{Function, function};
 use crate::language::{FunctionError, Shape, Value};
 
-static VERSION: Shape = Shape {
+static VERSION_SHAPE: Shape = Shape {
     name: "*semver.Version",
     fields: &["Major", "Minor", "Patch", "Prerelease", "Metadata", "Original", "String"],
 };
@@ -18,7 +18,7 @@ pub const FUNCTIONS: &[Function] = &[
         let [major, minor, patch] = version.numbers.map(Value::Uint);
         let shown = Value::from(version.to_string());
         let [prerelease, metadata, original] = [version.prerelease, version.metadata, &text].map(Value::from);
-        Ok(Value::record(&VERSION, vec![major, minor, patch, prerelease, metadata, original, shown]))
+        Ok(Value::record(&VERSION_SHAPE, vec![major, minor, patch, prerelease, metadata, original, shown]))
     }),
     function("semverCompare", 2, |_, given| {
         let (constraint, text) = (given.text(0)?, given.text(1)?);
@@ -31,7 +31,8 @@ pub const FUNCTIONS: &[Function] = &[
 struct Version<'t> {
     /// Major, minor and patch.
     numbers: [u64; 3],
-    /// How many of the three numbers are specified. The other numbers are 0, and match any number in a constraint.
+    /// How many of the three numbers are specified. The remaining numbers are stored as 0, and act as wildcards in a
+    /// constraint.
     given: usize,
     prerelease: &'t str,
     metadata: &'t str,
@@ -134,7 +135,8 @@ impl<'t> Version<'t> {
         let given = bound.given;
         let begins_with = |count: usize| self.numbers[..count] == bound.numbers[..count];
         let order = self.compare_precedence(bound);
-        // `1.2` matches all versions with that prefix, so 1.2.3 is neither newer nor older.
+        // A partial bound such as `1.2` stands for all versions with that prefix, so 1.2.3 is neither newer nor older
+        // than the bound.
         let order_to_all = if given == 3 { order } else { self.numbers[..given].cmp(&bound.numbers[..given]) };
         let meets = match operator {
             "" | "=" if given == 3 => order.is_eq(),
@@ -144,14 +146,14 @@ impl<'t> Version<'t> {
             ">=" | "=>" => order.is_ge(),
             "<" => order.is_lt(),
             "<=" | "=<" => order_to_all.is_le(),
-            // The first nonzero number determines compatibility.
+            // The version must match the bound up to and including the bound's first nonzero number.
             "^" => {
                 let first = bound.numbers[..given].iter().position(|number| *number > 0);
                 order.is_ge() && begins_with(first.map_or(given, |place| place + 1))
             }
             _ => return None,
         };
-        // A prerelease satisfies only a bound that has a prerelease.
+        // A prerelease version can satisfy a bound only if the bound is also a prerelease.
         Some(meets && (self.prerelease.is_empty() || !bound.prerelease.is_empty()))
     }
 }

@@ -47,7 +47,7 @@ fn text_lines_match_consuls_format() {
 }
 
 #[test]
-fn lines_formatted_without_a_logger_match_the_agent_log_format() {
+fn format_log_line_produces_the_agent_log_format() {
     let pairs = vec![("type", "key".to_owned()), ("error", "no agent".to_owned())];
     let written = format_log_line(1_000, Level::Error, "watch.watch", "Watch errored", pairs);
     assert_eq!(written, "1970-01-01T00:00:01.000Z [ERROR] watch.watch: Watch errored: type=key error=\"no agent\"\n");
@@ -93,7 +93,7 @@ fn a_subscriber_can_use_a_more_verbose_level_than_the_console() {
 }
 
 #[test]
-fn dropping_a_subscriber_disables_its_log_level() {
+fn a_subscribers_log_level_is_disabled_when_the_subscriber_is_dropped() {
     capture_log(&options(Level::Info, false), |stream| {
         let lines = stream.subscribe_to_lines(Level::Debug, false);
         assert!(stream.shared.is_event_enabled(Level::Debug, "agent_endpoints"));

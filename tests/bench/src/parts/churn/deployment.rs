@@ -30,7 +30,7 @@ const INSTANCE_UPDATE_INTERVAL: Duration = Duration::from_millis(20);
 /// The number of concurrent writers. Several are needed, so that a slow write does not delay the next write.
 const WRITERS: usize = 25;
 
-/// The index and the arrival time of each response to one watcher.
+/// The Consul index and the arrival time of each response that one watcher received.
 type Responses = Rc<RefCell<Vec<(u64, Instant)>>>;
 
 /// Measures the latency of every change at every watcher, and the server's CPU time per change.

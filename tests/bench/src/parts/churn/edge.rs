@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{Resolver, Writer, load_catalog};
+use super::{Resolver, Writer, populate_catalog};
 use crate::histogram::Histogram;
 use crate::options::{Options, SystemKind};
 use crate::report::{Figure, Metric, P50, P99, WORST_LATENCY};
@@ -32,7 +32,7 @@ const CATALOG_LISTING_PATHS: [&str; 4] =
 pub fn measure_edge_dns_latency(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
     let mut server = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
     server.configure(options, "profile = \"edge\"")?;
-    load_catalog(&server, options.nodes)?;
+    populate_catalog(&server, options.nodes)?;
     server.wait_until_idle()?;
     let (dns, address, start) = (server.dns(), server.address, Instant::now());
     let end = start + 2 * options.length;
@@ -71,7 +71,7 @@ fn query_until(dns: SocketAddr, start: Instant, end: Instant) -> io::Result<Hist
     Ok(latencies)
 }
 
-/// Changes the catalog before each listing, and returns the number of listings.
+/// Repeatedly changes the catalog and then lists the whole catalog, until `end`. Returns the number of listings.
 fn change_and_list_catalog_until(server: Ipv4Addr, end: Instant) -> io::Result<u32> {
     let (mut writer, mut listings) = (Writer::new(server)?, 0);
     while Instant::now() < end {

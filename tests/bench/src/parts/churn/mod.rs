@@ -28,7 +28,7 @@ const NODES_PER_TRANSACTION: u64 = 3;
 /// The number of connections that load the data.
 const LOADING_CONNECTIONS: usize = 8;
 
-fn load_catalog(server: &ProcessUnderTest, nodes: u64) -> io::Result<()> {
+fn populate_catalog(server: &ProcessUnderTest, nodes: u64) -> io::Result<()> {
     send_each_once(server, LOADING_CONNECTIONS, nodes.div_ceil(NODES_PER_TRANSACTION), move |number, request| {
         let numbers = (number * NODES_PER_TRANSACTION..nodes).take(NODES_PER_TRANSACTION as usize);
         let operations: Value = numbers.flat_map(|node| node_operations(node, nodes)).collect();
@@ -84,7 +84,7 @@ impl Writer {
         Ok(Writer { caller: SetupClient::new(server)?, is_critical: false, writes: 0 })
     }
 
-    /// Changes the status of one instance of `big`, whose metadata is `v = 2`.
+    /// Toggles the check status of one instance of the service `big`. That instance has the metadata `v = 2`.
     fn flip_check(&mut self) -> io::Result<()> {
         self.is_critical = !self.is_critical;
         let status = if self.is_critical { "critical" } else { "passing" };
@@ -109,7 +109,7 @@ impl Writer {
     }
 }
 
-/// A DNS client that sends one A query for the service `big` at a time.
+/// A DNS client that sends A queries for the service `big`, one query at a time.
 struct Resolver {
     socket: UdpSocket,
     query: Vec<u8>,

@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::{LOADING_CONNECTIONS, Resolver, Writer, load_catalog, start_client};
+use super::{LOADING_CONNECTIONS, Resolver, Writer, populate_catalog, start_client};
 use crate::caller::SetupClient;
 use crate::crowd::{WatchMethod, WatcherPool};
 use crate::http::send_each_once;
@@ -82,7 +82,7 @@ pub fn measure_reads_after_writes(options: &Options, kind: SystemKind) -> io::Re
 
 fn measure(options: &Options, kind: SystemKind, nodes: u64) -> io::Result<Vec<(ReportLineNames, Metric, f64)>> {
     let server = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick)?;
-    load_catalog(&server, nodes)?;
+    populate_catalog(&server, nodes)?;
     server.wait_until_idle()?;
     let mut found = vec![
         (LOADED_CATALOG_LINES, CATALOG_SIZE_METRIC, nodes as f64),
@@ -111,7 +111,7 @@ fn measure(options: &Options, kind: SystemKind, nodes: u64) -> io::Result<Vec<(R
     ));
     found.extend(measure_through_client(options, &server, &mut writer)?);
 
-    load_keys(&server, nodes * KEYS_PER_NODE)?;
+    populate_keys(&server, nodes * KEYS_PER_NODE)?;
     server.wait_until_idle()?;
     let list = || writer.put_key().and_then(|()| reader.get("/v1/kv/tree/?keys&separator=/").map(drop));
     found.push((KEY_LIST_LINES, CPU_PER_REQUEST, cpu_us_per_operation(&server, list)?));
@@ -153,7 +153,7 @@ fn measure_through_client(
         for _ in 0..WATCHED_CHANGES {
             writer.flip_check()?;
             watchers.wait_for_all_responses()?;
-            // The watchers need time to send their next query.
+            // Give the watchers time to send their next query.
             server.pause(Duration::from_millis(100));
         }
         let each = |total: f64| total / f64::from(WATCHED_CHANGES);
@@ -161,7 +161,7 @@ fn measure_through_client(
         let sent = rpc_bytes_sent(server)?.checked_sub(sent_before).filter(|sent| *sent > 0);
         let sent = sent.ok_or_else(|| io::Error::other("ss reports no traffic to the client agent"))?;
         found.push((line, BYTES_SENT_PER_CHANGE, each(sent as f64 / 1024.0)));
-        // The watchers end with their next response.
+        // After the pool is dropped, each watcher exits on its next response, so trigger one more change.
         drop(watchers);
         writer.flip_check()?;
         server.wait_until_idle()?;
@@ -178,7 +178,7 @@ fn rpc_bytes_sent(server: &ProcessUnderTest) -> io::Result<u64> {
 }
 
 /// Writes keys in 10 directories.
-fn load_keys(server: &ProcessUnderTest, count: u64) -> io::Result<()> {
+fn populate_keys(server: &ProcessUnderTest, count: u64) -> io::Result<()> {
     send_each_once(server, LOADING_CONNECTIONS, count.div_ceil(KEYS_PER_TRANSACTION), |number, request| {
         let set = |key| json!({"KV": {"Verb": "set", "Key": format!("tree/{}/{number}/{key}", number % 10)}});
         let operations: Value = (0..KEYS_PER_TRANSACTION).map(set).collect();

@@ -1,5 +1,5 @@
-//! Benchmarks a hub with thousands of site connections: idle, while it is operated, after a crash, and after losing one
-//! of three servers.
+//! Benchmarks a hub with thousands of site connections: while it is idle, during fleet operations, after a crash, and
+//! after it loses one of its three servers.
 
 pub mod operate;
 mod sites;
@@ -27,7 +27,7 @@ use crate::subject::{Mode, ProcessUnderTest, Target};
 pub const IDLE_HUB_LINE: &str = "hub with idle sites";
 /// The report line for the time from killing the hub until the last site has reconnected.
 pub const HUB_RESTART_LINE: &str = "kill -9 and restart of the hub, until all sites are back";
-/// The report line for the time from killing a hub server until its last site has moved to another server.
+/// The report line for the time from killing a hub server until all its sites have moved to other servers.
 pub const HUB_SERVER_LOSS_LINE: &str = "kill -9 of the leader of 3 hub servers, until its sites have moved";
 
 /// The peak resident memory since the process started.
@@ -42,7 +42,8 @@ const SITES_OVER_TCP: Metric = Metric { name: "fell back to TCP", unit: "sites" 
 
 /// The delay between the last change and a measurement or fault.
 const SETTLE_DELAY: Duration = Duration::from_secs(5);
-/// One keepalive interval, in which every site sends one keepalive.
+/// The duration of the idle measurement. It equals the keepalive interval, so every site sends one keepalive during the
+/// measurement.
 const IDLE_PERIOD: Duration = agent_uplink::KEEP_ALIVE_DEFAULT;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -74,9 +75,10 @@ pub fn measure_one_server_hub(options: &Options, kind: SystemKind) -> io::Result
         operate::measure_fleet_change(options, &mut hub, &sites)?,
         operate::measure_staged_rollout(options, &mut hub, &sites)?,
         operate::measure_fleet_queries(options, &mut hub, &sites)?,
-        operate::measure_selected_values(options, &mut hub, &sites)?,
+        operate::measure_values_delivery(options, &mut hub, &sites)?,
     ];
-    // Connections are counted last, so that the counts cover the operations too.
+    // Count the connections last, so that the counts also reflect connections that were lost during the fleet
+    // operations.
     let idle = [
         (CONNECTION_COUNT, count_connections(&sites, |_| true) as f64),
         (DROPPED_SITES, (options.sites - count_connections(&sites, |connection| connection.since <= enrolled)) as f64),

@@ -1,7 +1,8 @@
-//! Benchmarks operating a fleet from its hub: a change for all sites, a staged rollout, queries, the requests of the web
-//! UI, and selected values.
+//! Benchmarks fleet operations on a hub: a change for all sites, a staged rollout, queries, the web UI's requests, and
+//! the collection of metrics that a `values` block selects.
 //!
-//! Where possible, a phase waits for the sites and not for the hub, because polling would add to the hub's CPU time.
+//! Where possible, a phase polls the simulated sites instead of the hub, because polling the hub would add to its CPU
+//! time.
 
 use std::io;
 use std::process::Command;
@@ -26,9 +27,10 @@ pub const FLEET_SUMMARY_LINE: &str = "fleet summary";
 /// The report line for `/v1/sites`.
 pub const SITE_LIST_LINE: &str = "list of all sites";
 const STAGED_ROLLOUT_LINE: &str = "a rollout in 3 stages, until it is complete";
-const SELECTED_VALUES_LINE: &str = "a values block, until every site has delivered a batch";
+const VALUES_DELIVERY_LINE: &str = "a values block, until every site has delivered a batch";
 
-/// A report line, the requests that it times together, and a text that the last response must contain.
+/// A benchmark query, as a tuple of the report line, the paths to request, and a string that the last response must
+/// contain. The requests are timed together.
 type Query = (&'static str, &'static [&'static str], &'static str);
 
 /// The queries of an operator, and the requests of the pages in `agent/endpoints/ui`.
@@ -69,14 +71,16 @@ pub const WAN_BYTES: Metric = Metric { name: "WAN traffic", unit: "bytes per sit
 pub const MESSAGES_TO_SITES: Metric = Metric { name: "messages to sites", unit: "in all" };
 const TIME_UNTIL_REPORTED: Metric = Metric { name: "until the hub shows 99%", unit: "ms" };
 
-/// The extra measurement time after a change, which covers the second report of each site and the last acknowledgments.
+/// How long the measurement continues after a change. The extra time covers the report that each site sends once it has
+/// converged, and the last acknowledgments.
 const TRAILING_TRAFFIC_WAIT: Duration = Duration::from_secs(3);
 
-/// A query is repeated until it has reached both of these minimums.
+/// A query is repeated at least this many times, and for at least `QUERY_MEASUREMENT_DURATION_MIN`.
 const QUERY_REPETITIONS_MIN: usize = 7;
-const QUERY_PERIOD_MIN: Duration = Duration::from_millis(500);
+const QUERY_MEASUREMENT_DURATION_MIN: Duration = Duration::from_millis(500);
 
-/// Applies a fleet revision in which one key's value is `character` repeated to 1 KiB. `blocks` extends the assignment.
+/// Applies a fleet revision in which one key's value is `character` repeated to fill 1 KiB. `blocks` is extra HCL for
+/// the revision's `assignment` block.
 fn apply_fleet_revision(
     options: &Options,
     hub: &ProcessUnderTest,
@@ -126,7 +130,7 @@ fn wait_until_reported(options: &Options, hub: &mut ProcessUnderTest, revision: 
     })
 }
 
-/// Waits until `count_done` counts all sites.
+/// Waits until `count_done` returns the total number of sites.
 fn wait_for_sites(
     options: &Options,
     hub: &mut ProcessUnderTest,
@@ -200,7 +204,7 @@ pub(super) fn measure_staged_rollout(
     Ok(figures_for_line(STAGED_ROLLOUT_LINE, &values))
 }
 
-pub(super) fn measure_selected_values(
+pub(super) fn measure_values_delivery(
     options: &Options,
     hub: &mut ProcessUnderTest,
     sites: &Sites,
@@ -222,7 +226,7 @@ pub(super) fn measure_selected_values(
     if scraped != options.sites * values::SERIES_PER_SITE {
         return Err(io::Error::other(format!("the hub has {scraped} values of {} sites", options.sites)));
     }
-    Ok([figures_for_line(SELECTED_VALUES_LINE, &cost), measure_queries(options, hub, sites, VALUE_QUERIES)?].concat())
+    Ok([figures_for_line(VALUES_DELIVERY_LINE, &cost), measure_queries(options, hub, sites, VALUE_QUERIES)?].concat())
 }
 
 pub(super) fn measure_fleet_queries(
@@ -250,7 +254,7 @@ fn measure_queries(
         }
         let messages = sites.status().messages;
         let (cpu, started, mut times, mut body) = (CpuTimer::start(hub.id())?, Instant::now(), Vec::new(), Vec::new());
-        while times.len() < QUERY_REPETITIONS_MIN || started.elapsed() < QUERY_PERIOD_MIN {
+        while times.len() < QUERY_REPETITIONS_MIN || started.elapsed() < QUERY_MEASUREMENT_DURATION_MIN {
             let sent = Instant::now();
             for path in paths {
                 body = hub.caller.get(path)?;

@@ -1,5 +1,5 @@
-//! Simulates thousands of sites in one process. Each has its own CA and connection, and redials on a real site's
-//! schedule.
+//! Simulates thousands of sites in one process. Each site has its own CA and connection, and reconnects on the same
+//! schedule as a real site.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
@@ -12,7 +12,7 @@ use agent_core::ca::invitation::Invitation;
 use agent_core::digest::Digest;
 use agent_core::fleet::desired::Bundle;
 use agent_core::fleet::dial::{HubSchedule, Outcome};
-use agent_core::fleet::failover::search_address;
+use agent_core::fleet::failover::address_for_search;
 use agent_core::fleet::wire::{Credential, Hello, ServerInfo, Verdict};
 use agent_runtime::env::Env;
 use agent_tls::WanTls;
@@ -27,15 +27,18 @@ use super::state::{self, read_wan_message, write_wan_message};
 /// The number of loopback addresses and UDP sockets. The sites share them, because each QUIC endpoint reserves 3 MB.
 const SHARED_LOOPBACK_ADDRESSES: usize = 250;
 
-/// The interval between site starts for each server of the hub. A server of version 0.7 postpones handshakes beyond 200
-/// per second, and those sites might fall back to TCP.
+/// The delay between starting one site and the next, if the hub has one server. For a larger hub, the delay is divided
+/// by the number of servers. The delay is needed because a server of version 0.7 postpones any handshakes beyond 200
+/// per second, and a site whose handshake is postponed might fall back to TCP.
 const START_INTERVAL: Duration = Duration::from_millis(6);
 
-/// The number of sites that enroll at the same time, so that a slow hub slows the starts down.
-const ENROLLMENTS_MAX: usize = 32;
+/// The maximum number of sites that enroll at the same time. With this limit, sites start more slowly if the hub is
+/// slow.
+const CONCURRENT_ENROLLMENTS_MAX: usize = 32;
 
-/// The number of sites that dial at the same time. Each may open a TCP socket, and all share one limit of open files.
-const DIALS_MAX: usize = 8_192;
+/// The maximum number of sites that dial at the same time. Each site may open a TCP socket, and all sites share this
+/// process's open file limit.
+const CONCURRENT_DIALS_MAX: usize = 8_192;
 
 const IP_AND_UDP_HEADER_BYTES: u64 = 28;
 
@@ -104,7 +107,7 @@ fn spawn_sites(
     status: &Arc<Mutex<Status>>,
 ) -> Result<(), Box<dyn Error + Send + Sync>> {
     let (env, mut endpoints, mut sites) = (Env::real(), Vec::new(), Vec::new());
-    let dials = Arc::new(Semaphore::new(DIALS_MAX));
+    let dials = Arc::new(Semaphore::new(CONCURRENT_DIALS_MAX));
     for number in 0..count {
         let name = format!("shop-{number}");
         let tls = create_site_tls(&name, env.clock.wall_ms())?;
@@ -133,7 +136,7 @@ fn spawn_sites(
 }
 
 async fn start_gradually(sites: Vec<Site>, addresses: Vec<String>) {
-    let enrollments = Arc::new(Semaphore::new(ENROLLMENTS_MAX));
+    let enrollments = Arc::new(Semaphore::new(CONCURRENT_ENROLLMENTS_MAX));
     let mut starts = interval(START_INTERVAL / addresses.len().max(1) as u32);
     starts.set_missed_tick_behavior(MissedTickBehavior::Delay);
     for site in sites {
@@ -152,7 +155,7 @@ fn create_site_tls(site: &str, now_ms: u64) -> Result<WanTls, Box<dyn Error + Se
 }
 
 /// A connection to another hub server, and its address.
-type Replacement = (Uplink, String);
+type ReplacementConnection = (Uplink, String);
 
 struct Site {
     number: usize,
@@ -167,7 +170,7 @@ impl Site {
     /// Runs the site. `enrollment` is released after the first attempt to connect.
     async fn run(mut self, addresses: Vec<String>, mut enrollment: Option<OwnedSemaphorePermit>) {
         let (mut schedule, mut bundle) = (HubSchedule::new(self.env.random.u64()), Bundle::default());
-        let mut replacement: Option<Replacement> = None;
+        let mut replacement: Option<ReplacementConnection> = None;
         loop {
             let (dialed, address) = if let Some((uplink, address)) = replacement.take() {
                 schedule.select(&addresses, &address);
@@ -177,7 +180,7 @@ impl Site {
                 (self.dial(address).await, address.clone())
             };
             let attempt = match dialed {
-                Ok(uplink) => self.introduce(uplink).await,
+                Ok(uplink) => self.perform_hub_handshake(uplink).await,
                 Err(error) => Err(error),
             };
             drop(enrollment.take());
@@ -206,12 +209,12 @@ impl Site {
         Ok(self.dialer.dial_hub(address, &HubDialOptions::default()).await?)
     }
 
-    async fn dial_other_server(&self, address: Option<&String>) -> Option<Replacement> {
+    async fn dial_other_server(&self, address: Option<&String>) -> Option<ReplacementConnection> {
         let address = address?;
         Some((self.dial(address).await.ok()?, address.clone()))
     }
 
-    async fn introduce(&self, uplink: Uplink) -> Result<(Uplink, Verdict), Box<dyn Error + Send + Sync>> {
+    async fn perform_hub_handshake(&self, uplink: Uplink) -> Result<(Uplink, Verdict), Box<dyn Error + Send + Sync>> {
         let hello = postcard::to_allocvec(&Hello { wall_ms: self.env.clock.wall_ms(), ..self.hello.clone() });
         let exchange = async {
             let mut stream = uplink.open().await?;
@@ -221,15 +224,15 @@ impl Site {
         timeout(HUB_HANDSHAKE_TIMEOUT, exchange).await?
     }
 
-    /// Keeps the connection to `address` open until it ends. If the hub has several `servers`, the site leaves a silent
-    /// one, and returns the new connection.
+    /// Keeps the connection to `address` open until the connection ends. If the hub has several `servers` and the
+    /// current server stops responding, connects to another server and returns the new connection.
     async fn run_connection(
         &self,
         uplink: &Uplink,
         bundle: &mut Bundle,
         address: &str,
         servers: Option<&[String]>,
-    ) -> Option<Replacement> {
+    ) -> Option<ReplacementConnection> {
         let since = Instant::now();
         let connection = Connection { server: uplink.address().ip(), since, transport: uplink.transport() };
         lock(&self.status).connections.insert(self.number, connection);
@@ -245,12 +248,14 @@ impl Site {
         let serving = async {
             while let Ok(mut stream) = uplink.accept_stream().await {
                 received(None);
-                // The hub sends only pings, whose response is empty. A lost connection ends the loop.
+                // The hub sends only pings, so reply with an empty message. A write error can be ignored, because a
+                // lost connection ends the loop.
                 let _ = write_wan_message(&mut stream, Ok(Vec::new())).await;
             }
         };
         let (addresses, random) = (servers.unwrap_or_default(), self.env.random.u64());
-        let search = move |number: usize| self.dial_other_server(search_address(addresses, address, random, number));
+        let search =
+            move |number: usize| self.dial_other_server(address_for_search(addresses, address, random, number));
         let replacement = tokio::select! {
             biased;
             () = serving => None,
@@ -258,7 +263,7 @@ impl Site {
                 uplink.close(&error.to_string());
                 None
             }
-            moved = uplink.move_when_silent(agent_uplink::KEEP_ALIVE_DEFAULT, search), if servers.is_some() => Some(moved),
+            moved = uplink.fail_over_when_silent(agent_uplink::KEEP_ALIVE_DEFAULT, search), if servers.is_some() => Some(moved),
         };
         lock(&self.status).connections.remove(&self.number);
         lock(&self.status).uplinks.remove(&self.number);

@@ -19,10 +19,10 @@ use super::values;
 
 const SERVICES_PER_SITE: usize = 36;
 
-/// The names of a site's first services. At every tenth site, one of these services fails.
+/// The names of the first three services of each site. At every tenth site, one of these services fails.
 const FAILING_SERVICES: [&str; 3] = ["till", "scale", "printer"];
 
-/// How long the nodes of a site take to run a new revision.
+/// How long the nodes of a site take to converge on a new revision.
 const CONVERGENCE_TIME: Duration = Duration::from_millis(500);
 
 /// Writes a WAN message. The framing is duplicated here so that the benchmark builds without Raft.
@@ -67,8 +67,8 @@ fn build_site_report(site: usize, applied: RevisionId, converged: bool) -> Repor
 }
 
 /// Watches the hub's revisions and sends reports, until the connection fails. `received` is called for each message
-/// from the hub, with the message's revision if it has one. A revision that selects values starts their batches, and
-/// `delivered_values` is called for each of those.
+/// from the hub, with the message's revision if it has one. When a revision adds a `values` block, the site starts
+/// sending batches of values. `delivered_values` is called for each batch that the hub acknowledges.
 pub(super) async fn watch_revisions_and_report(
     (site, env, uplink): (usize, &Env, &Uplink),
     bundle: &mut Bundle,
@@ -77,7 +77,8 @@ pub(super) async fn watch_revisions_and_report(
 ) -> io::Result<Infallible> {
     let (mut updates, reports) = tokio::try_join!(uplink.open(), uplink.open()).map_err(io::Error::other)?;
     let (mut requests, mut reports) = tokio::io::split(reports);
-    // The applied revision, whether the site has converged, and the hub's last request.
+    // The channel holds a tuple: the applied revision, whether the site has converged, and the hub's last request for a
+    // report.
     let (state, mut changes) = watch::channel((bundle.revision, true, 0));
     let values_selected = Notify::new();
     let following = async {
@@ -85,9 +86,9 @@ pub(super) async fn watch_revisions_and_report(
         loop {
             let update: Update =
                 postcard::from_bytes(&read_wan_message(&mut updates).await?).map_err(io::Error::other)?;
-            let had_values = values::are_selected(bundle);
+            let had_values = values::has_values_block(bundle);
             update.apply_to(bundle).map_err(io::Error::other)?;
-            if !had_values && values::are_selected(bundle) {
+            if !had_values && values::has_values_block(bundle) {
                 values_selected.notify_one();
             }
             received(Some(bundle.revision));

@@ -15,7 +15,7 @@ use tokio::time::sleep;
 
 use super::state::{read_wan_message, write_wan_message};
 
-/// The name of all series.
+/// The metric name that all series share.
 pub(super) const METRIC: &str = "air_celsius";
 /// The number of values in each batch.
 pub(super) const SERIES_PER_SITE: usize = 10;
@@ -24,7 +24,7 @@ pub(super) const SERIES_PER_SITE: usize = 10;
 const INTERVAL_S: u32 = 300;
 
 /// Whether a bundle has a `values` block.
-pub(super) fn are_selected(bundle: &Bundle) -> bool {
+pub(super) fn has_values_block(bundle: &Bundle) -> bool {
     bundle.items.keys().any(|(_, name)| name.starts_with(KEY_PREFIX))
 }
 

@@ -1,8 +1,8 @@
 //! Subscribers that build a replica of a KV prefix solely from its event stream.
 //!
-//! Some subscribers stay with an agent until the stream ends; others disconnect after a few events. Both kinds resume
-//! from the last event at a random agent, over the faulty network. A replica must match every read that is not newer
-//! than the replica, and must match the final state.
+//! Some subscribers stay connected to an agent until the stream ends; others disconnect after a few events. Both kinds
+//! then connect to a random agent over the faulty network, and resume from their last event. A replica must match the
+//! result of every KV read, unless that result is newer than the replica. The replica must also match the final state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -21,20 +21,24 @@ use serde_json::{Value, json};
 
 use crate::record::WorkloadRecorder;
 
-/// The watched prefixes, assigned round-robin: all keys, the record writers' keys, and the keys deleted by prefix.
+/// The watched prefixes, assigned to the subscribers round-robin. The first prefix covers all keys, the second the keys
+/// of the record writers, and the third the keys that the clients share. The shared keys are removed with recursive
+/// deletes.
 const PREFIXES: [&str; 3] = ["", "record/", "linear/"];
 
 /// The timeout for connecting to an agent.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The timeout for the last change to arrive. A stream sends a heartbeat every 25 seconds, or is considered dead.
+/// The timeout for the last change to arrive. A stream that stays silent this long is considered dead, because a live
+/// stream sends a heartbeat every 25 seconds.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The number of events between replica checks. A missed change is detectable only until its key changes again.
+/// The number of events between two checks of a replica. The checks are frequent, because a missed change is detectable
+/// only until the same key changes again.
 const EVENTS_PER_CHECK: u64 = 10;
 
 /// The maximum number of events that a disconnecting subscriber reads from one stream.
-const EVENTS_MAX: u64 = 200;
+const EVENTS_PER_STREAM_MAX: u64 = 200;
 
 /// A subscriber's replica of the keys under a prefix.
 pub struct KvReplica {
@@ -52,7 +56,7 @@ struct ReplicaState {
     events: u64,
     streams: u64,
     resets: u64,
-    /// The number of comparisons with a read.
+    /// The number of times that the replica was compared with the result of a KV read.
     compared: u64,
 }
 
@@ -91,7 +95,7 @@ impl KvSubscriber {
         let mut agent = self.agents[self.copy.place];
         loop {
             let stays = self.copy.place.is_multiple_of(2);
-            let events_max = if stays { u64::MAX } else { 1 + self.random_below(EVENTS_MAX) };
+            let events_max = if stays { u64::MAX } else { 1 + self.random_below(EVENTS_PER_STREAM_MAX) };
             if self.subscribe_at(agent, events_max).is_err() {
                 // The agent may be down for a while.
                 sleep(Duration::from_millis(100));
@@ -138,7 +142,8 @@ impl KvSubscriber {
         Ok(())
     }
 
-    /// Compares the replica with a read from `agent`, unless the read is newer.
+    /// Reads the prefix from `agent` and compares the result with the replica, unless the result is newer than the
+    /// replica.
     fn compare_with_read(&self, agent: Ipv4Addr) -> io::Result<()> {
         let stream = TcpStream::connect_timeout(&SocketAddr::from((agent, 8500)), CONNECT_TIMEOUT)?;
         let path = format!("/v1/kv/{}?recurse", self.copy.prefix);
@@ -205,7 +210,7 @@ impl KvReplica {
         Ok(())
     }
 
-    /// Waits for the replica to catch up, then compares it with a read.
+    /// Reads the prefix, waits for the replica to catch up, and compares the replica with the result of the read.
     ///
     /// # Errors
     /// Some keys differ. The message lists them.

@@ -1,8 +1,9 @@
 //! The workload: four busy clients per agent, each running on the agent's host.
 //!
-//! Shared-key clients read, write, check-and-set, lock, unlock and delete. Record writers put and remove their own keys
-//! and services. Watchers block on the `bell` key. After a request with an unknown outcome, a writer never touches that
-//! record again, because the request may still be in flight and apply at any time.
+//! There are three kinds of clients. Clients of the first kind share keys, which they read, write, check-and-set, lock,
+//! unlock and delete. Record writers put and remove their own records, which are keys or services. Watchers send
+//! blocking queries for the `bell` key. If a write to a record has an unknown outcome, the writer never touches that
+//! record again, because the request may still be in flight and may be applied at any time.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -26,14 +27,14 @@ use crate::record::WorkloadRecorder;
 /// The client request timeout.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The shared keys of each epoch.
+/// The names of the keys that the clients share. Each epoch of the run has its own set of these keys.
 const KEYS: [&str; 3] = ["x", "y", "z"];
 
 /// The number of sessions that take locks.
 const SESSIONS: usize = 3;
 
 /// The number of records that each writer modifies.
-const RECORDS: u64 = 40;
+const RECORDS_PER_WRITER: u64 = 40;
 
 /// Creates sessions that live as long as the first server's node.
 pub fn create_lock_sessions(pool: &Pool) -> Vec<String> {
@@ -193,11 +194,11 @@ impl WorkloadClient {
     /// Puts and removes this client's own records.
     fn write_records(mut self, kind: RecordKind) {
         self.host.enter();
-        let mut names: Vec<u64> = (0..RECORDS).collect();
-        let mut next_name = RECORDS;
+        let mut names: Vec<u64> = (0..RECORDS_PER_WRITER).collect();
+        let mut next_name = RECORDS_PER_WRITER;
         while self.is_running() {
             self.pause();
-            let place = usize::try_from(self.random_below(RECORDS)).expect("a small number");
+            let place = usize::try_from(self.random_below(RECORDS_PER_WRITER)).expect("a small number");
             let value = (self.random_below(10) < 8).then(|| 1 + self.record.next_value() % 60_000);
             if self.write_or_remove_record(kind, names[place], value).is_none() {
                 names[place] = next_name;
@@ -259,7 +260,8 @@ impl WorkloadClient {
             if self.is_running() && self.random_below(5) == 0 {
                 sleep(Duration::from_millis(200));
                 let value = self.record.next_value().to_string();
-                // A failure is harmless. Only the write that the final check makes to this key has to succeed.
+                // A failure is harmless. The only write to this key that must succeed is the one in
+                // `check_final_state`.
                 let _ = self.request("PUT", "/v1/kv/bell", value.as_bytes(), REQUEST_TIMEOUT);
             }
         }

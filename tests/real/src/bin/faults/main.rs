@@ -71,7 +71,7 @@ fn run(length: Duration, seed: u64, clients: usize) -> Vec<String> {
             thread::sleep(Duration::from_millis(200));
         }
         trouble.heal(&mut pool);
-        record.next_epoch(&pool);
+        record.advance_epoch_and_check(&pool);
         println!("{:>5} s  {what:<34} {}  {memory}", began.elapsed().as_secs(), record.finish_round());
     }
     println!("healed; now everything must be as it was acknowledged");

@@ -5,9 +5,9 @@ use std::fs;
 
 use real::pool::Pool;
 
-/// The limit on a server's peak anonymous memory, in KiB. 30 minutes of load and faults use 18 MiB for the data, the
-/// log tail, a batch and a snapshot being written, and requests in flight. The mapped part of the binary is excluded,
-/// because it depends on the build.
+/// The limit on a server's peak anonymous memory, in KiB. During 30 minutes of load and faults, a server uses 18 MiB.
+/// That memory holds its data, the log tail, requests in flight, and the batch and snapshot that it is writing. The
+/// mapped part of the binary is excluded, because its size depends on the build.
 const SERVER_MEMORY_MAX_KIB: u64 = 20 * 1024;
 
 /// The limit on a client agent's peak anonymous memory, in KiB. A client agent uses 6.4 MiB.

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use linear::{Call, Histories, KeyOperation, KeyResponse};
 use real::pool::{Pool, poll_until};
 
-/// The timeout for responses to become correct after healing.
+/// The timeout for responses to become correct after all faults are healed.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The state shared by all workload clients.
@@ -87,7 +87,7 @@ impl WorkloadRecorder {
 
     /// Starts a new epoch, and checks the histories from two epochs earlier. Every request of that earlier epoch has
     /// either completed or will never complete.
-    pub fn next_epoch(&self, pool: &Pool) {
+    pub fn advance_epoch_and_check(&self, pool: &Pool) {
         let old = {
             let mut inner = self.inner();
             inner.epoch += 1;
@@ -192,7 +192,7 @@ impl WorkloadRecorder {
         let histories = std::mem::take(&mut self.inner().histories);
         histories.values().for_each(|histories| self.check_linearizability(histories));
         for place in pool.servers().chain(pool.clients()) {
-            self.check_ledger(pool, place);
+            self.check_records_match_writes(pool, place);
         }
         let last = self.next_value().to_string();
         let is_rung = pool.put(0, "bell", &last);
@@ -204,7 +204,7 @@ impl WorkloadRecorder {
         });
     }
 
-    fn check_ledger(&self, pool: &Pool, place: usize) {
+    fn check_records_match_writes(&self, pool: &Pool, place: usize) {
         let ledger = self.inner().ledger.clone();
         let found = crate::load::read_all_records(pool, place);
         for (record, possible) in &ledger {

@@ -81,7 +81,7 @@ fn a_listener_selects_its_certificate_by_sni() {
 }
 
 #[test]
-fn key_files_are_read_only_from_the_key_directory_and_reloaded() {
+fn a_gateway_confines_key_files_to_the_key_directory_and_reloads_them() {
     let [allowed, other] = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let mut mesh = Mesh::with_gateways(&format!("connect {{ gateway_key_dir = {:?} }}", allowed.path()));
     let _backend = mesh.add_instance("api", "api");
@@ -107,7 +107,7 @@ fn key_files_are_read_only_from_the_key_directory_and_reloaded() {
 }
 
 #[test]
-fn reading_a_private_key_requires_mesh_write_or_the_token_of_its_gateway() {
+fn reading_a_private_key_requires_mesh_write_permission_or_the_gateway_token() {
     let acl = format!(
         r#"acl {{ enabled = true default_policy = "deny" tokens {{ master = "{ROOT_TOKEN}" default = "{ROOT_TOKEN}" }} }}"#
     );

@@ -1,4 +1,4 @@
-//! HTTP as embedded web servers and their clients speak it, through sidecars and each kind of gateway.
+//! The HTTP quirks of embedded web servers and their clients, tested through sidecars and each kind of gateway.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, TcpListener};
@@ -9,12 +9,13 @@ use super::*;
 /// The upstream port for the service behind the terminating gateway.
 const EXTERNAL_UPSTREAM_PORT: u16 = 9192;
 
-/// The ports that lead to the device: through two sidecars, an ingress gateway, an API gateway, and a terminating gateway.
-const PORTS: [u16; 4] = [UPSTREAM_PORT, HTTP_GATEWAY_PORT, API_GATEWAY_PORT, EXTERNAL_UPSTREAM_PORT];
+/// The ports that lead to the device: through two sidecars, an ingress gateway, an API gateway, and a terminating
+/// gateway.
+const PORTS_TO_DEVICE: [u16; 4] = [UPSTREAM_PORT, HTTP_GATEWAY_PORT, API_GATEWAY_PORT, EXTERNAL_UPSTREAM_PORT];
 
 const API_GATEWAY_PORT: u16 = 8082;
 
-/// Answers one request, and closes the connection without reading any more of it.
+/// Answers one request, and closes the connection without reading the rest of the request.
 fn serve_like_a_device(mut stream: TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let (mut reader, mut echo) = (BufReader::new(stream.try_clone()?), String::new());
@@ -47,13 +48,14 @@ fn start_device(mesh: &Mesh) -> u16 {
     port
 }
 
-/// Starts a mesh in which all [`PORTS`] lead to a device. The API gateway removes the prefix `/site` from paths, and
-/// the router of `api` removes `/camera`.
+/// Starts a mesh in which all [`PORTS_TO_DEVICE`] lead to a device. The API gateway removes the prefix `/site` from
+/// paths, and the router of `api` removes `/camera`.
 fn start_mesh_with_device() -> Mesh {
     let mesh = Mesh::with_gateways("");
     let address = mesh.agent.address.to_string();
     mesh.register("api", "api", start_device(&mesh), json!({}));
-    // A terminating gateway must not connect to a local port that a sidecar protects, so it needs its own device.
+    // Start a second device for the terminating gateway, which must not connect to a local port that a sidecar
+    // protects.
     let port = start_device(&mesh);
     let external = json!({"Node": "device", "Address": address, "Service": {"Service": "external", "Port": port}});
     mesh.write("PUT", "/v1/catalog/register", &external);
@@ -84,16 +86,16 @@ fn start_mesh_with_device() -> Mesh {
         mesh.upstream_definition("api", UPSTREAM_PORT),
         mesh.upstream_definition("external", EXTERNAL_UPSTREAM_PORT),
     ]);
-    for port in PORTS {
+    for port in PORTS_TO_DEVICE {
         mesh.wait_for_status(port, "api", if port == EXTERNAL_UPSTREAM_PORT { "/redirect" } else { "/start" }, 302);
     }
     mesh
 }
 
 #[test]
-fn the_rejection_of_an_upload_reaches_a_client_that_sends_everything_before_it_reads() {
+fn a_client_receives_an_upload_rejection_even_if_it_sends_the_whole_body_first() {
     let (mesh, upload) = (start_mesh_with_device(), "x".repeat(16 << 20));
-    for port in PORTS {
+    for port in PORTS_TO_DEVICE {
         let response = mesh.send_to(port, "PUT /reject", "", &upload).unwrap();
         assert_eq!((response.status, response.header("connection")), (413, Some("close")), "{port}");
     }
@@ -103,7 +105,7 @@ fn the_rejection_of_an_upload_reaches_a_client_that_sends_everything_before_it_r
 fn the_rejection_of_an_upload_reaches_an_http2_client() {
     let (mesh, upload) = (start_mesh_with_device(), tempfile::NamedTempFile::new().unwrap());
     upload.as_file().set_len(16 << 20).unwrap();
-    for port in PORTS.repeat(5) {
+    for port in PORTS_TO_DEVICE.repeat(5) {
         let mut curl = Command::new("curl");
         curl.args(["-sS", "--noproxy", "*", "-m", "30", "--http2-prior-knowledge", "-o", "/dev/null"]);
         curl.args(["-w", "%{http_code}", "-T"]).arg(upload.path());
@@ -115,7 +117,7 @@ fn the_rejection_of_an_upload_reaches_an_http2_client() {
 #[test]
 fn the_service_decides_whether_a_client_gets_100_continue() {
     let mesh = start_mesh_with_device();
-    for port in PORTS {
+    for port in PORTS_TO_DEVICE {
         let ask = |path: &str| {
             let mut connection = mesh.open(port).unwrap();
             let head = format!("PUT {path} HTTP/1.1\r\nHost: api\r\nExpect: 100-continue\r\nContent-Length: 4\r\n\r\n");
@@ -131,9 +133,9 @@ fn the_service_decides_whether_a_client_gets_100_continue() {
 }
 
 #[test]
-fn a_client_that_closes_its_sending_side_gets_its_responses() {
+fn a_client_still_receives_responses_after_half_closing_the_connection() {
     let mesh = start_mesh_with_device();
-    for port in PORTS {
+    for port in PORTS_TO_DEVICE {
         let mut stream = TcpStream::connect((mesh.agent.address, port)).unwrap();
         stream.write_all(b"GET /redirect HTTP/1.1\r\nHost: api\r\n\r\nGET / HTTP/1.1\r\nHost: api\r\n\r\n").unwrap();
         stream.shutdown(Shutdown::Write).unwrap();
@@ -145,7 +147,7 @@ fn a_client_that_closes_its_sending_side_gets_its_responses() {
 #[test]
 fn malformed_headers_are_repaired_only_in_responses_with_unambiguous_framing() {
     let mesh = start_mesh_with_device();
-    for port in PORTS {
+    for port in PORTS_TO_DEVICE {
         let send = |target: &str, headers: &str| mesh.send_to(port, target, headers, "").unwrap();
         let response = send("GET /sloppy", "");
         let repaired = (response.status, response.header("x-folded"), response.header("x-spaced"));
@@ -158,9 +160,9 @@ fn malformed_headers_are_repaired_only_in_responses_with_unambiguous_framing() {
 }
 
 #[test]
-fn a_service_gets_capitalized_header_names_from_an_http2_client() {
+fn header_names_from_an_http2_client_are_capitalized_for_the_service() {
     let mesh = start_mesh_with_device();
-    for port in PORTS {
+    for port in PORTS_TO_DEVICE {
         let mut curl = Command::new("curl");
         curl.args(["-sSf", "--noproxy", "*", "-m", "30", "--http2-prior-knowledge"]);
         let output = curl.arg(format!("http://{}:{port}/", mesh.agent.address)).output().unwrap();
@@ -172,7 +174,7 @@ fn a_service_gets_capitalized_header_names_from_an_http2_client() {
 }
 
 #[test]
-fn a_redirect_stays_under_a_rewritten_prefix() {
+fn a_stripped_route_prefix_is_restored_in_the_location_header_of_a_redirect() {
     let mesh = start_mesh_with_device();
     for (port, path, expected) in [
         (UPSTREAM_PORT, "/camera/redirect", "/camera/login?a=1"),
@@ -188,7 +190,7 @@ fn a_redirect_stays_under_a_rewritten_prefix() {
 }
 
 #[test]
-fn only_a_route_sets_the_forwarded_prefix() {
+fn x_forwarded_prefix_is_set_by_routes_and_cannot_be_forged_by_clients() {
     let mesh = start_mesh_with_device();
     let rewritten = [
         (UPSTREAM_PORT, "/camera/a", Some("/camera")),
@@ -196,7 +198,7 @@ fn only_a_route_sets_the_forwarded_prefix() {
         (API_GATEWAY_PORT, "/site/a", Some("/site")),
         (API_GATEWAY_PORT, "/site/camera/a", Some("/site/camera")),
     ];
-    for (port, path, expected) in PORTS.map(|port| (port, "/a", None)).into_iter().chain(rewritten) {
+    for (port, path, expected) in PORTS_TO_DEVICE.map(|port| (port, "/a", None)).into_iter().chain(rewritten) {
         let forged = "X-Forwarded-Prefix: /forged\r\nX_Forwarded_Prefix: /forged\r\n";
         let echo = mesh.send_to(port, &format!("GET {path}"), forged, "").unwrap().text();
         assert!(echo.starts_with("GET /a ") && !echo.contains("forged"), "{port}: {echo}");

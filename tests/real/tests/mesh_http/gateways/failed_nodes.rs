@@ -15,7 +15,7 @@ const EXTERNAL_UPSTREAM_PORT: u16 = 9192;
 /// The ports that parse HTTP: an upstream, an ingress gateway, and an upstream that leads to a terminating gateway.
 const HTTP_PORTS: [u16; 3] = [UPSTREAM_PORT, HTTP_GATEWAY_PORT, EXTERNAL_UPSTREAM_PORT];
 
-/// Two nodes. The first runs the caller and the gateways, and the other one runs the services.
+/// Two nodes. `mesh` runs the caller and the gateways, and `other` runs the services.
 struct TwoNodes {
     mesh: Mesh,
     other: Mesh,
@@ -62,8 +62,9 @@ impl TwoNodes {
         connection
     }
 
-    /// Starts an upload to each service, runs `unlist`, and expects both uploads to finish afterwards.
-    fn expect_uploads_to_outlive(&self, unlist: impl FnOnce()) {
+    /// Starts an upload to each service, and calls `unlist` to make both services unavailable to new requests. Asserts
+    /// that both uploads still finish.
+    fn assert_uploads_survive_removal(&self, unlist: impl FnOnce()) {
         let ports = [UPSTREAM_PORT, EXTERNAL_UPSTREAM_PORT];
         let first_half = "POST /count HTTP/1.1\r\nHost: api\r\nContent-Length: 2\r\n\r\na";
         let uploads = ports.map(|port| self.start_request(port, first_half));
@@ -78,14 +79,14 @@ impl TwoNodes {
         }
     }
 
-    /// Stops the other agent. A stopped process closes no connection, like a host without power.
+    /// Pauses the agent of the `other` node. Like a host without power, a paused process leaves its connections open.
     fn fail_other_node(&self) {
         self.other.agent.signal(Signal::STOP);
     }
 }
 
 #[test]
-fn requests_to_a_drained_node_continue_until_the_node_fails() {
+fn in_flight_requests_survive_node_maintenance_but_are_aborted_when_the_node_fails() {
     let nodes = start_two_nodes();
     let start = |port| nodes.start_request(port, "POST /hang HTTP/1.1\r\nHost: api\r\n\r\n");
     let (requests, mut tcp) = (HTTP_PORTS.map(start), start(TCP_GATEWAY_PORT));
@@ -93,7 +94,7 @@ fn requests_to_a_drained_node_continue_until_the_node_fails() {
         (nodes.api.request_count("POST /hang") + nodes.external.request_count("POST /hang") == 4).then_some(())
     });
 
-    nodes.expect_uploads_to_outlive(|| nodes.other.write("PUT", "/v1/agent/maintenance?enable=true", &json!({})));
+    nodes.assert_uploads_survive_removal(|| nodes.other.write("PUT", "/v1/agent/maintenance?enable=true", &json!({})));
 
     nodes.fail_other_node();
     assert_eq!(requests.map(|mut request| request.read_response().unwrap().status), [502; 3]);
@@ -103,7 +104,7 @@ fn requests_to_a_drained_node_continue_until_the_node_fails() {
 #[test]
 fn a_deregistered_instance_finishes_its_requests() {
     let nodes = start_two_nodes();
-    nodes.expect_uploads_to_outlive(|| {
+    nodes.assert_uploads_survive_removal(|| {
         for id in ["api", "external"] {
             nodes.other.write("PUT", &format!("/v1/agent/service/deregister/{id}"), &json!({}));
         }
@@ -136,10 +137,10 @@ fn streaming_responses_and_upgraded_connections_end_when_their_node_fails() {
 
 #[test]
 fn a_request_to_an_offline_site_fails_without_waiting() {
-    let hub = Mesh::start_with(&["-datacenter=hub"]);
+    let hub = Mesh::start_with_flags(&["-datacenter=hub"]);
     let (_, invitation) = hub.agent.run_cli(&["invite", "-site"]);
     let (invitation, keep_alive) = (invitation.lines().next().unwrap(), r#"-hcl=wan { keep_alive = "5s" }"#);
-    let site = Mesh::start_with(&["-datacenter=shop", "-retry-join-wan", invitation, keep_alive]);
+    let site = Mesh::start_with_flags(&["-datacenter=shop", "-retry-join-wan", invitation, keep_alive]);
     let _backend = site.add_instance("api", "api");
     let mut upstream = hub.upstream_definition("api", UPSTREAM_PORT);
     upstream["Datacenter"] = "shop".into();
@@ -151,7 +152,7 @@ fn a_request_to_an_offline_site_fails_without_waiting() {
         (get(hub.agent.address, "/v1/site/shop")["Status"] == "offline").then_some(())
     });
 
-    // The new upstreams have never received a result from the site.
+    // Add two upstreams while the site is offline, to test upstreams that have never received a result from the site.
     let new = [(UPSTREAM_PORT + 1, "service"), (UPSTREAM_PORT + 2, "prepared_query")].map(|(port, kind)| {
         let mut upstream = hub.upstream_definition("other", port);
         (upstream["DestinationType"], upstream["Datacenter"]) = (kind.into(), "shop".into());
@@ -160,7 +161,7 @@ fn a_request_to_an_offline_site_fails_without_waiting() {
     });
     hub.register_caller(&[&[upstream][..], &new[..]].concat());
     for port in UPSTREAM_PORT..UPSTREAM_PORT + 3 {
-        // The hub waits a second for a site that may be reconnecting.
+        // The hub waits 1 second for a site that may be reconnecting. A faster failure shows that the hub did not wait.
         poll_until(AGENT_TIMEOUT, &format!("a failure at port {port} in less than that second"), || {
             let started = Instant::now();
             let status = hub.send_to(port, "GET /", "", "").ok()?.status;

@@ -120,8 +120,8 @@ fn grpcio_and_a_websocket_client_work_through_a_gateway() {
     mesh.write_config_entry(&ingress_gateway_entry(json!(cases.map(listener))));
     for (name, _, local, port) in cases {
         mesh.register(name, name, local, json!({}));
-        // Wait until the service is reachable. A 502 counts, because the service may not understand this HTTP/1.1
-        // probe.
+        // Wait until the service is reachable. A 502 also shows that it is reachable, because the service may not
+        // understand this HTTP/1.1 probe.
         poll_until(AGENT_TIMEOUT, name, || {
             mesh.get_with_host_header(port, "any", "/").ok().filter(|response| response.status != 503)
         });

@@ -125,7 +125,7 @@ fn write_self_signed_certificate(directory: &Path, host: &str) -> [String; 2] {
 }
 
 #[test]
-fn a_config_entry_field_that_has_no_effect_causes_a_warning_in_the_cli_and_the_api() {
+fn the_cli_and_the_api_warn_about_a_config_entry_field_that_has_no_effect() {
     let mesh = Mesh::with_gateways("");
     let (client, data) = mesh.start_client_agent();
     let entry = r#"Kind = "http-route" Name = "r" Parents = [{ Name = "absent" }]"#;

@@ -27,7 +27,7 @@ fn start(open_files: Option<u64>, hcl: &str) -> (Mesh, Backend) {
 }
 
 /// Opens connections that each send `text` and then stay open.
-fn flood(mesh: &Mesh, count: usize, text: &str) -> Vec<TcpStream> {
+fn open_held_connections(mesh: &Mesh, count: usize, text: &str) -> Vec<TcpStream> {
     let open = |_| {
         let mut stream = TcpStream::connect((mesh.agent.address, HTTP_GATEWAY_PORT)).ok()?;
         stream.write_all(text.as_bytes()).ok().map(|()| stream)
@@ -43,10 +43,11 @@ fn status_kib(mesh: &Mesh, field: &str) -> u64 {
 
 #[test]
 fn clients_cannot_push_the_agent_far_past_its_memory_limit() {
-    // Even without clients, a debug build needs much more memory than a release build.
+    // Derive the limit from the memory usage of an idle agent, because even without clients a debug build needs much
+    // more memory than a release build.
     let limit_kib = status_kib(&start(None, "").0, "VmRSS:") * 4 / 3 + (8 << 10);
     let (mut mesh, _backend) = start(None, &format!("limits {{ memory = \"{limit_kib}KiB\" }}"));
-    let clients = flood(&mesh, 2000, &format!("GET / HTTP/1.1\r\nX-Padding: {}", "x".repeat(60_000)));
+    let clients = open_held_connections(&mesh, 2000, &format!("GET / HTTP/1.1\r\nX-Padding: {}", "x".repeat(60_000)));
     mesh.agent.wait_for_line("memory usage is near limits.memory");
     assert!(status_kib(&mesh, "VmHWM:") < limit_kib * 5 / 4);
 
@@ -57,7 +58,7 @@ fn clients_cannot_push_the_agent_far_past_its_memory_limit() {
 #[test]
 fn clients_cannot_use_up_the_file_descriptors_of_the_agent() {
     let (mut mesh, backend) = start(Some(256), "");
-    let clients = flood(&mesh, 400, "GET /hang HTTP/1.1\r\nHost: any\r\n\r\n");
+    let clients = open_held_connections(&mesh, 400, "GET /hang HTTP/1.1\r\nHost: any\r\n\r\n");
     mesh.agent.wait_for_line("gateways are rejecting clients");
     poll_until(AGENT_TIMEOUT, "the admitted requests", || (backend.request_count("GET /hang") >= 31).then_some(()));
     assert_eq!(request(mesh.agent.address, "PUT", "/v1/kv/key", b"value").status, 200);

@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use real::servers::mock_server;
+use real::servers::start_mock_server;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::WebPkiClientVerifier;
@@ -82,7 +82,7 @@ fn start_mutual_tls_service([chain, key]: &[String; 2], client: &str) -> SocketA
     let config =
         ServerConfig::builder().with_client_cert_verifier(verifier).with_single_cert(vec![certificate(chain)], key);
     let config = Arc::new(config.expect("the key belongs to the certificate"));
-    mock_server(move |stream| {
+    start_mock_server(move |stream| {
         let connection = ServerConnection::new(Arc::clone(&config)).expect("a valid configuration");
         let mut stream = StreamOwned::new(connection, stream);
         if BufReader::new(&mut stream).lines().map_while(Result::ok).any(|line| line.is_empty()) {

@@ -36,7 +36,7 @@ pub(super) struct Ledger {
     applied: BTreeMap<usize, RevisionId>,
     /// When each site first applied the new revision.
     updated_us: BTreeMap<usize, u64>,
-    /// When a site lost power for the rest of the rollout.
+    /// When each site lost power, if the site stays off for the rest of the rollout.
     died_us: BTreeMap<usize, u64>,
     /// The Raft index at which each host was last checked.
     checked: BTreeMap<String, Index>,
@@ -72,7 +72,7 @@ impl Ledger {
         if self.members.iter().any(|(site, stage)| members.get(site) != Some(stage)) {
             return Err(format!("durability: the members changed from {:?} to {members:?}", self.members));
         }
-        // The gates of all stages before `reached` have passed.
+        // The rollout has passed the gates of all stages before `reached`.
         let reached = if head.stable == NEW_REVISION { usize::MAX } else { head.rollout.stage };
         (self.writes, self.members, self.head) = (self.writes + 1, members, Some(head));
         let has_waited = |site| {

@@ -1,7 +1,8 @@
-//! Whole agents update themselves: a site with three servers and a till confirms a good release in spite of a power cut,
-//! and leaves a release that cuts the uplink.
+//! Complete agents update themselves at a site with three servers and a till (a client agent). The site confirms a good
+//! release despite a power cut, and rolls back a release that cuts the uplink.
 //!
-//! A release's files are not simulated. The simulator plays each node's supervisor, and keeps its record in memory.
+//! A release's files are not simulated. The simulator acts as each node's supervisor, and keeps the supervisor's record
+//! in memory.
 
 use std::future::ready;
 use std::io;
@@ -39,7 +40,7 @@ const INSTALLED_VERSION: &str = "0.1.0";
 const GOOD_RELEASE: &str = "good";
 const BAD_RELEASE: &str = "cuts-the-uplink";
 
-/// The time limit for each rollout, and for the nodes to follow its result.
+/// The time limit for each rollout to end, and for the nodes to apply the rollout's result.
 const WAIT_MAX: Duration = Duration::from_secs(20 * 60);
 
 /// The part of a node that outlives its agent.
@@ -95,7 +96,7 @@ struct Run<'a> {
     devices: Vec<Device>,
 }
 
-/// Runs one history. `seed` selects the node that loses power, and when. Call outside a runtime.
+/// Runs the scenario once. `seed` selects which node loses power, and when. Call outside a runtime.
 pub fn run(seed: u64) -> Report {
     let mut plan = Plan::default();
     plan.sites[SITE].is_cluster = true;
@@ -158,7 +159,8 @@ impl Run<'_> {
         self.wait_for_result(NEW_REVISION + 1, Phase::Undone)
     }
 
-    /// Starts a rollout of a revision that holds only a release. Its first stage is the site.
+    /// Starts a rollout of a revision that contains only a release. The first stage of the rollout consists of the site
+    /// `SITE`.
     fn start_rollout(&mut self, id: RevisionId, name: &str) -> Result<(), String> {
         let config = Some(ReleaseFile { content: BlobRef::of(name.as_bytes()), packages: Vec::new() });
         let manifest = Manifest { name: name.to_owned(), sequence: id, config, ..Manifest::default() };
@@ -179,7 +181,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Waits until the rollout has ended in `phase`, and every node runs the good release as its confirmed one.
+    /// Waits until the rollout has ended in `phase`, and every node runs the good release and has confirmed it.
     fn wait_for_result(&mut self, revision: RevisionId, phase: Phase) -> Result<(), String> {
         self.run_until("the rollout ends", |run| run.phase(revision).is_some_and(|phase| phase != Phase::Running))?;
         if self.phase(revision) != Some(phase) {
@@ -220,7 +222,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Kills a node's agent, and starts the one that its supervisor selects.
+    /// Kills a node's agent, and starts the release that the node's supervisor selects.
     fn restart(&mut self, index: usize) {
         let (fleet, Device { node, installation, launch }) = (&mut *self.fleet, &mut self.devices[index]);
         fleet.cut_power(&[*node]);

@@ -1,4 +1,4 @@
-//! A site loses its uplink at the moment at which it applies a revision. The hub never undoes the revision.
+//! A site loses its uplink just as it applies a revision. The hub never undoes the revision.
 
 use std::time::Duration;
 
@@ -16,10 +16,11 @@ use crate::world::Report;
 /// The site that gets the new revision.
 const SITE: usize = 0;
 
-/// The time limit for the first revision, which has the default timeout.
+/// The time limit for the site to confirm the first revision, whose rollout uses the default timeout.
 const CONFIRMATION_TIME_MAX: Duration = Duration::from_secs(300);
 
-/// How long the site is observed. The time covers three attempts, and the delay after which a fourth would begin.
+/// How long the site is observed. This covers three attempts to apply the revision, and the delay after which a fourth
+/// attempt would begin.
 const OBSERVATION_TIME: Duration = Duration::from_secs(1200);
 
 const UNRELATED_OUTAGE_TIME: Duration = Duration::from_secs(240);
@@ -29,11 +30,11 @@ const UNRELATED_OUTAGE_TIME: Duration = Duration::from_secs(240);
 pub enum Cause {
     /// The uplink is down whenever the site has the new revision.
     Revision,
-    /// The uplink is down for some minutes, whichever revision the site has.
+    /// The uplink is down for a few minutes, regardless of the site's revision.
     Unrelated,
 }
 
-/// Runs one history. `seed` selects the site's clock and transport, and the time of a power cut. Call outside a
+/// Runs the scenario once. `seed` selects the site's clock and transport, and the time of a power cut. Call outside a
 /// runtime.
 pub fn run(seed: u64, cause: Cause) -> Report {
     let random = SimRandom::new(!seed);
@@ -56,7 +57,7 @@ impl Fleet {
         self.nodes(|node| node.site() == Some(SITE))
     }
 
-    /// Returns the applied revision and its confirmation, or `None` while the site starts.
+    /// Returns the applied revision and its confirmation state, or `None` while the site is starting.
     fn record_of_updated_site(&self) -> Option<(RevisionId, Confirmation)> {
         let store = self.host(self.servers_of_updated_site()[0]).life.as_ref()?.store()?;
         store.is_ready().then(|| store.read(|state| (state.applied_revision(), state.bundle_confirmation())))
@@ -89,7 +90,7 @@ impl Fleet {
         self.send_management_request("PUT fleet/rollout", request.to_string()).map(drop)
     }
 
-    /// Plays the outages and one power cut. Returns how often the site has applied the new revision.
+    /// Injects the uplink outages and one power cut. Returns how many times the site has applied the new revision.
     fn observe_attempts(&mut self, cause: Cause, power_cut_delay: Duration) -> Result<u32, String> {
         let (end_us, servers) = (self.ground.clock.deadline_us(OBSERVATION_TIME), self.servers_of_updated_site());
         let (mut attempts, mut revision, mut outage_end_us, mut power_cut_us) = (0, OLD_REVISION, 0, None);

@@ -1,4 +1,5 @@
-//! The revisions. Each has a *version* that the simulator assigns, so that no check relies on the hub's numbers.
+//! Builds the revisions. The simulator assigns a *version* to each revision, so that no check relies on the hub's
+//! revision numbers.
 
 use std::path::PathBuf;
 
@@ -9,7 +10,8 @@ use serde_json::{Value, json};
 use super::Flaw;
 use crate::fleet::model::site_name;
 
-/// The port of a revision's services, and the value of its key [`VERSION_KEY`].
+/// The version of a revision. It is used as the port of the revision's services, and as the value of the key
+/// [`VERSION_KEY`].
 pub(super) type Version = u16;
 
 pub(super) const VERSION_KEY: &str = "config/version";
@@ -17,11 +19,12 @@ pub(super) const VERSION_KEY: &str = "config/version";
 /// The key that only sites with the label `size=large` get.
 pub(super) const LARGE_KEY: &str = "size/large";
 
-/// The names of the two services, and the roles of the nodes that run them.
+/// The two node roles. Each role is also the name of the service that nodes with that role run.
 pub(super) const SERVER_ROLE: &str = "office";
 pub(super) const TILL_ROLE: &str = "till";
 
-/// The file to which each till renders the version, and the second file to which only a flawed revision renders it.
+/// The files that a till renders from templates. Both contain the version. Every revision renders `FILE_NAME`, but only
+/// a flawed revision renders `EXTRA_FILE_NAME`.
 pub(super) const FILE_NAME: &str = "till.conf";
 pub(super) const EXTRA_FILE_NAME: &str = "extra.conf";
 

@@ -1,5 +1,6 @@
-//! The invariants. They compare the keys, services and files of the shops with what the simulator and its operator did.
-//! From the hub they take only its decisions: which revision is stable, and which gates have passed.
+//! The invariant checks. They compare the shops' keys, services and files with the actions of the simulator and the
+//! simulated operator. The checks rely on the hub only for the hub's own decisions: which revision is stable, and which
+//! stage gates a rollout has passed.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -14,10 +15,11 @@ use crate::trace::Trace;
 /// The tolerance for recorded times, in microseconds. It covers a message in flight and a step of the simulation.
 const TOLERANCE_US: u64 = 2_000_000;
 
-/// The maximum number of crashes of one agent in an episode. An agent tries a revision 4 times in each of 3 attempts.
+/// The maximum number of crashes of one agent in an episode. A site makes 3 attempts to apply a revision. In each
+/// attempt, an agent runs the revision 4 times.
 const CRASHES_MAX: u32 = 20;
 
-/// The keys from the hub in a site's store.
+/// The keys that a site's store has received from the hub.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Keys {
     pub version: Option<Version>,
@@ -33,12 +35,13 @@ pub(super) struct ShopView {
     pub till: Option<Version>,
 }
 
-/// How far the operator has got with a restore.
+/// The operator's progress in restoring a backup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum RestoreStep {
     #[default]
     None,
-    /// The hub is being restored, or was restored at this time. An update of the old hub may arrive until then.
+    /// The hub is being restored, or the operator has not yet confirmed the restore. An update that the hub sent before
+    /// the restore may still arrive until the given time.
     Unconfirmed(u64),
     Confirmed,
 }
@@ -53,7 +56,7 @@ pub(super) struct Ledger {
     is_large: [bool; SITES],
     /// The first and the last time at which the till of a site ran a version.
     till_runs_us: BTreeMap<(Version, usize), Range<u64>>,
-    /// The latest rollout's revision, phase and number of passed gates.
+    /// The revision, the phase and the number of passed gates of the latest rollout.
     progress: (RevisionId, Phase, usize),
     crashes: BTreeMap<String, u32>,
     closed_window: Option<(usize, Range<u64>)>,
@@ -82,7 +85,7 @@ impl Ledger {
     }
 
     /// Whether a site has the keys that its label selects.
-    pub fn has_keys_of_label(&self, site: usize) -> bool {
+    pub fn keys_match_size_label(&self, site: usize) -> bool {
         self.shops[site].keys.is_large == self.is_large[site]
     }
 
@@ -118,7 +121,7 @@ impl Ledger {
         }
     }
 
-    /// Checks that a shop may change now.
+    /// Records what a shop runs. If the shop's keys have changed, checks that a change is allowed at this time.
     pub fn observe_shop(&mut self, site: usize, seen: ShopView, now_us: u64) -> Result<(), String> {
         let (before, after) = (std::mem::replace(&mut self.shops[site], seen).keys, seen.keys);
         if let Some(version) = seen.till {
@@ -134,7 +137,7 @@ impl Ledger {
         let is_closed = |(closed, period): &(usize, Range<u64>)| {
             *closed == site && (period.start + TOLERANCE_US..period.end).contains(&now_us)
         };
-        // An undo, a revert and a site without any revision do not wait for the window.
+        // The maintenance window does not apply to an undo, to a revert, or to a site's first revision.
         let is_exempt = (goes_back || before.version.is_none()) && self.restore == RestoreStep::None;
         if self.closed_window.as_ref().is_some_and(is_closed) && !is_exempt {
             return Err(format!("window: site {site} changed from {before:?} to {after:?} outside its window"));
@@ -142,7 +145,9 @@ impl Ledger {
         Ok(())
     }
 
-    /// Checks that the template of a flawed revision has not rendered the key of a harmless one.
+    /// Checks that `content`, the content of a till's extra file, is the version of a flawed revision. Only flawed
+    /// revisions render this file, so any other version means that the till mixed the template of one revision with the
+    /// version key of another.
     pub fn observe_extra_file(&self, site: usize, content: &str) -> Result<(), String> {
         match self.flaw_of(content.parse().ok()) {
             Some(_) => Ok(()),
@@ -150,7 +155,7 @@ impl Ledger {
         }
     }
 
-    /// Checks that a gate passes only a harmless revision that a till has tested.
+    /// Checks that a revision passes a gate only if the revision is harmless and a till has tested it.
     pub fn observe_rollout(&mut self, rollout: &Rollout, trace: &Trace) -> Result<(), String> {
         let passed = if rollout.phase == Phase::Complete { rollout.stages.len() } else { rollout.stage };
         let progress = (rollout.to, rollout.phase, passed);

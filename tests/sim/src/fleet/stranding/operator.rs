@@ -11,19 +11,21 @@ use serde_json::{Value, json};
 
 use super::content::Blobs;
 use super::shops::server;
-use super::{Bug, Closure, Episode, Flaw, Outage, Run, SITES, STAGE_WAIT, Stages, WAIT_MAX};
+use super::{Bug, Episode, Flaw, Outage, Run, SITES, STAGE_WAIT, Stages, WAIT_MAX, WindowClosure};
 use crate::agents::clock::WallClock;
 use crate::federation::driver::Driver;
 use crate::fleet::Restore;
 use crate::fleet::model::{Node, site_name};
 
-/// How long the operator takes to undo a flawed revision that had no stages, and to confirm a restore.
-const REACTION_TIME: Duration = Duration::from_secs(100);
+/// The operator's delay before undoing a flawed revision that was rolled out without stages. The operator waits twice
+/// as long before confirming a restore.
+const OPERATOR_REACTION_DELAY: Duration = Duration::from_secs(100);
 
-/// The time from the start of a rollout to a relabeling, and between two readings of a relabeled site's listing.
+/// The delay from the start of a rollout until a site is relabeled. Also the polling interval for the hub's listing of
+/// a relabeled site.
 const LABEL_INTERVAL: Duration = Duration::from_secs(10);
 
-const CLOSURE_MINUTES: u64 = 3;
+const WINDOW_CLOSURE_MINUTES: u64 = 3;
 const MINUTE_US: u64 = 60_000_000;
 
 /// The longest time for which a request waits for the hub. Longer than any outage.
@@ -56,7 +58,8 @@ impl Run<'_> {
     pub(super) fn manage(&mut self, request: &str, body: Value) -> Result<Value, String> {
         let (hub, body) = (self.wait_for_hub()?, if body.is_null() { String::new() } else { body.to_string() });
         let response = match self.request(hub, "", request, body.clone()) {
-            // The hub lost power during the request, and has stayed down for longer than the request was repeated.
+            // The hub lost power during the request, and stayed down until the retries ran out. Wait for the hub and
+            // try again.
             Err(error) if error.starts_with("operator: ") && self.hub_leader().is_none() => {
                 let hub = self.wait_for_hub()?;
                 self.request(hub, "", request, body)?
@@ -102,12 +105,12 @@ impl Run<'_> {
             let revision = run.apply(flaw, stages)?;
             if let Some(site) = episode.relabeled {
                 run.run_for(LABEL_INTERVAL)?;
-                run.toggle_size(site)?;
+                run.toggle_size_label(site)?;
             }
             Ok(revision)
         })?;
         if stages == Stages::None && flaw.is_some() {
-            self.run_for(REACTION_TIME)?;
+            self.run_for(OPERATOR_REACTION_DELAY)?;
             return self.manage("PUT fleet/rollout/undo", Value::Null).map(drop);
         }
         let rollout = self.wait_for(|run| match run.rollout_head().map(|head| head.rollout) {
@@ -120,16 +123,17 @@ impl Run<'_> {
         Ok(())
     }
 
-    fn toggle_size(&mut self, site: usize) -> Result<(), String> {
+    fn toggle_size_label(&mut self, site: usize) -> Result<(), String> {
         let labels = json!({ "size": if self.ledger.toggle_size(site) { "large" } else { "small" } });
         self.manage(&format!("PUT sites/labels/{}", site_name(site)), labels).map(drop)
     }
 
-    /// Changes a site's label, and checks that the hub lists the site as behind until the site has its new items.
+    /// Changes a site's label. Checks that the hub lists the site as behind until the site has the items that the new
+    /// label selects.
     pub(super) fn relabel(&mut self, site: usize, outage: Option<Outage>) -> Result<(), String> {
-        self.with_outage(outage, |run| run.toggle_size(site))?;
+        self.with_outage(outage, |run| run.toggle_size_label(site))?;
         let deadline_us = self.fleet.ground.clock.deadline_us(WAIT_MAX);
-        while !self.ledger.has_keys_of_label(site) && self.now_us() < deadline_us {
+        while !self.ledger.keys_match_size_label(site) && self.now_us() < deadline_us {
             self.check_listed_as_behind(site)?;
             self.run_for(LABEL_INTERVAL)?;
             if self.bug == Some(Bug::LostLabel) {
@@ -145,7 +149,7 @@ impl Run<'_> {
             Some(Bug::BehindByNumberOnly) => view["DesiredRevision"] != view["Report"]["AppliedRevision"],
             _ => view["Behind"] == true,
         };
-        if is_listed || self.ledger.has_keys_of_label(site) {
+        if is_listed || self.ledger.keys_match_size_label(site) {
             return Ok(());
         }
         Err(format!("behind: a site lacks its new items, but is not listed: {view}"))
@@ -156,7 +160,8 @@ impl Run<'_> {
         let hub = self.wait_for_hub()?;
         let backup = self.request(hub, "", "GET snapshot", "")?.body;
         self.apply(None, Stages::None)?;
-        // A site that waits for its window stays on the backup's revision.
+        // Give the sites time to apply the new revision. A site that is waiting for its maintenance window stays on the
+        // backup's revision.
         self.run_for(Duration::from_secs(20))?;
         self.with_outage(outage, |run| {
             if restore == Restore::NewServers {
@@ -170,15 +175,15 @@ impl Run<'_> {
         if self.bug == Some(Bug::EarlyConfirmation) {
             self.manage(&confirm, Value::Null)?;
         }
-        self.run_for(REACTION_TIME + REACTION_TIME)?;
+        self.run_for(OPERATOR_REACTION_DELAY + OPERATOR_REACTION_DELAY)?;
         self.ledger.confirm_restore();
         self.manage(&confirm, Value::Null).map(drop)
     }
 
-    /// Gives a site a window that is open all day, except for a few minutes.
+    /// Gives a site a maintenance window that is open all day, except for a few minutes.
     pub(super) fn close_window(
         &mut self,
-        Closure { site, zone: (zone, offset), starts_later }: Closure,
+        WindowClosure { site, zone: (zone, offset), starts_later }: WindowClosure,
     ) -> Result<(), String> {
         let zone = if self.bug == Some(Bug::IgnoredTimeZone) { "UTC" } else { zone };
         self.manage(&format!("PUT sites/labels/{}", site_name(site)), json!({ "tz": zone }))?;
@@ -194,12 +199,12 @@ impl Run<'_> {
         };
         let window = json!({
             "Sites": { "name": site_name(site) },
-            "Start": local_time(first + CLOSURE_MINUTES),
+            "Start": local_time(first + WINDOW_CLOSURE_MINUTES),
             "End": local_time(first),
             "TimeZoneLabel": "tz",
         });
         self.manage("PUT sites/window/shop", window)?;
-        self.ledger.close_window(site, first * MINUTE_US..(first + CLOSURE_MINUTES) * MINUTE_US);
+        self.ledger.close_window(site, first * MINUTE_US..(first + WINDOW_CLOSURE_MINUTES) * MINUTE_US);
         Ok(())
     }
 

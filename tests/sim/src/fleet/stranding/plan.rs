@@ -45,30 +45,31 @@ pub enum Change {
         /// The stages.
         stages: Stages,
     },
-    /// Gives a site a label that selects other items.
+    /// Relabels a site, so that different items of the revision apply to the site.
     Relabel(usize),
-    /// Applies a new revision, restores the backup from before it, and later confirms the backup's revision.
+    /// Takes a backup, applies a new revision, restores the backup, and later confirms the backup's revision.
     Restore(Restore),
 }
 
 /// How and when tills are switched off.
 #[derive(Clone, Copy, Debug)]
-pub enum Departure {
-    /// The tills lose power this long before the change. If the time is short, the sites have not noticed it yet.
+pub enum TillShutdown {
+    /// The tills lose power this long before the change. If the time is short, the sites have not noticed the power
+    /// loss when the change starts.
     PowerCut(Duration),
     /// The tills leave their sites and stop, this long before the change.
     Shutdown(Duration),
-    /// The tills leave their sites this long after the change, while they are testing it.
+    /// The tills leave their sites this long after the change, while they are still testing the new revision.
     LaterShutdown(Duration),
 }
 
 /// Tills that are switched off.
 #[derive(Clone, Copy, Debug)]
-pub struct Absence {
+pub struct TillDowntime {
     /// The only site whose till stays on.
     pub except: Option<usize>,
     /// How and when the tills are switched off.
-    pub start: Departure,
+    pub start: TillShutdown,
     /// How long the tills stay off after the change.
     pub length: Duration,
 }
@@ -89,15 +90,16 @@ pub enum OutageKind {
 pub struct Outage {
     /// The part that is down.
     pub kind: OutageKind,
-    /// The time from the change to the outage. Zero starts the outage of a site before the change.
+    /// The delay from the change to the outage. If the delay is zero and the outage affects a site, the outage starts
+    /// just before the change.
     pub delay: Duration,
     /// The length of the outage.
     pub length: Duration,
 }
 
-/// Some minutes in which a site's maintenance window is closed.
+/// A period of a few minutes in which a site's maintenance window is closed.
 #[derive(Clone, Copy, Debug)]
-pub struct Closure {
+pub struct WindowClosure {
     /// The site.
     pub site: usize,
     /// The site's time zone, and its offset from UTC in January, in minutes.
@@ -125,11 +127,11 @@ pub struct Episode {
     /// Whether the operator first waits until all sites have confirmed the previous change.
     pub starts_confirmed: bool,
     /// The tills that are switched off.
-    pub absence: Option<Absence>,
+    pub absence: Option<TillDowntime>,
     /// The unrelated outage.
     pub outage: Option<Outage>,
     /// The closed maintenance window.
-    pub closure: Option<Closure>,
+    pub closure: Option<WindowClosure>,
     /// The jump of a site's clocks.
     pub clock_step: Option<ClockStep>,
     /// The site that gets a new label during a rollout.
@@ -139,13 +141,13 @@ pub struct Episode {
 /// A planted bug that the checks must detect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
-    /// A site takes its server for a till.
+    /// A site treats its server as a till.
     ServerCountsAsTill,
     /// A site waits an hour before it reverts.
     LateRevert,
     /// An agent forgets its crashes.
     ForgottenCrashes,
-    /// The hold on delivery after a restore ends without the operator.
+    /// After a restore, the hub resumes delivering revisions without the operator's confirmation.
     EarlyConfirmation,
     /// The hub acknowledges a new label and lists the site as behind, but later forgets the label.
     LostLabel,
@@ -173,7 +175,8 @@ pub struct StrandingPlan {
 }
 
 impl StrandingPlan {
-    /// Derives the plan of a seed. The first episodes of 8 consecutive seeds cover all kinds of change.
+    /// Derives a plan from a seed. The seed selects the kind of change in the first episode, so any 8 consecutive seeds
+    /// cover all kinds.
     pub fn of(seed: u64) -> StrandingPlan {
         let random = SimRandom::new(seed ^ 0x5712_a4d1);
         let kind = |number| if number == 0 { seed } else { random.below(8) };
@@ -187,7 +190,7 @@ impl StrandingPlan {
 }
 
 impl Episode {
-    /// An episode in which nothing else happens.
+    /// Returns an episode that has only this change, and no overlapping events.
     pub fn of(change: Change) -> Episode {
         Episode {
             change,
@@ -200,17 +203,16 @@ impl Episode {
         }
     }
 
-    /// Whether a hub may blame the revision for another event: a silent site, or a till whose loss of power is noticed
-    /// only after the change.
+    /// Whether the hub may blame the revision for an unrelated event. This can happen if an outage silences a site, or
+    /// if a till's power loss is noticed only after the change.
     pub(super) fn may_fail_a_harmless_rollout(&self) -> bool {
-        let is_unnoticed =
-            |absence: Absence| matches!(absence.start, Departure::PowerCut(lead) if lead < Duration::from_secs(120));
+        let is_unnoticed = |absence: TillDowntime| matches!(absence.start, TillShutdown::PowerCut(lead) if lead < Duration::from_secs(120));
         self.outage.is_some() || self.absence.is_some_and(is_unnoticed)
     }
 
     fn random(kind: u64, random: &SimRandom) -> Episode {
         let change = Change::random(kind, random);
-        // The site that the change reaches first is the most likely to show a defect.
+        // Prefer the site that the change reaches first, because that site is the most likely to show a defect.
         let focus = || match change {
             Change::Relabel(site) | Change::Rollout { stages: Stages::Site(site), .. }
                 if random.chance_per_mille(700) =>
@@ -220,13 +222,13 @@ impl Episode {
             _ => random_site(random),
         };
         let zone = random.pick(&[("UTC", 0), ("Asia/Kolkata", 330), ("America/New_York", -300)]);
-        let closure = Closure { site: focus(), zone, starts_later: random.chance_per_mille(500) };
+        let closure = WindowClosure { site: focus(), zone, starts_later: random.chance_per_mille(500) };
         let clock_step = ClockStep { site: focus(), delay: random_delay(random), clock: random.pick(&CLOCKS) };
         let is_rollout = matches!(change, Change::Rollout { .. });
         Episode {
             change,
             starts_confirmed: random.chance_per_mille(500),
-            absence: random.chance_per_mille(400).then(|| Absence::random(random)),
+            absence: random.chance_per_mille(400).then(|| TillDowntime::random(random)),
             outage: random.chance_per_mille(500).then(|| Outage::random(change, focus(), random)),
             closure: random.chance_per_mille(350).then_some(closure),
             clock_step: random.chance_per_mille(350).then_some(clock_step),
@@ -252,16 +254,16 @@ impl Change {
     }
 }
 
-impl Absence {
-    fn random(random: &SimRandom) -> Absence {
+impl TillDowntime {
+    fn random(random: &SimRandom) -> TillDowntime {
         let lead = random_seconds(random, &[0, 5, 120]);
         let delay = random_seconds(random, &[2, 10, 20]);
-        Absence {
+        TillDowntime {
             except: random.chance_per_mille(400).then(|| random_site(random)),
             start: random.pick(&[
-                Departure::PowerCut(lead),
-                Departure::Shutdown(lead),
-                Departure::LaterShutdown(delay),
+                TillShutdown::PowerCut(lead),
+                TillShutdown::Shutdown(lead),
+                TillShutdown::LaterShutdown(delay),
             ]),
             length: random_seconds(random, &[20, 90, 200]),
         }
@@ -271,8 +273,9 @@ impl Absence {
 impl Outage {
     fn random(change: Change, site: usize, random: &SimRandom) -> Outage {
         let kinds = [OutageKind::Uplink(site), OutageKind::Power(site), OutageKind::Hub];
-        // Only a long outage makes a site revert a revision that had no stages. At the shorter length, the uplink
-        // returns so soon after the revert that the site blames the revision.
+        // Only a long outage makes a site revert a revision that was rolled out without stages. With the shorter of the
+        // two lengths below, the uplink returns so soon after the revert that the site blames the revision for the
+        // outage.
         if change == (Change::Rollout { flaw: None, stages: Stages::None }) && random.chance_per_mille(700) {
             let delay = Duration::from_secs(1) + random_delay(random);
             return Outage {
@@ -282,7 +285,7 @@ impl Outage {
             };
         }
         Outage {
-            // The operator of a restore needs the hub.
+            // Do not pick a hub outage for a restore, because the operator needs the hub to restore the backup.
             kind: random.pick(&kinds[..if matches!(change, Change::Restore(_)) { 2 } else { 3 }]),
             delay: random_delay(random) * random.pick(&[0, 1]),
             length: random_seconds(random, &[5, 40, 100, 200]),
@@ -298,7 +301,7 @@ fn random_seconds(random: &SimRandom, choices: &[u64]) -> Duration {
     Duration::from_secs(random.pick(choices))
 }
 
-/// Returns a time after a change at which no site has confirmed that change yet.
+/// Returns a random delay after a change. The delay is so short that no site has confirmed the change yet.
 fn random_delay(random: &SimRandom) -> Duration {
     Duration::from_millis(random.below(40_000))
 }

@@ -11,13 +11,14 @@ use tempfile::TempDir;
 
 use super::content::{FILE_NAME, LARGE_KEY, SERVER_ROLE, TILL_ROLE, VERSION_KEY, Version};
 use super::ledger::{Keys, ShopView};
-use super::{Absence, Bug, ClockStep, Departure, Flaw, Outage, OutageKind, Run, SITES};
+use super::{Bug, ClockStep, Flaw, Outage, OutageKind, Run, SITES, TillDowntime, TillShutdown};
 use crate::federation::driver::Driver;
 use crate::federation::host::Address;
 use crate::fleet::SiteClock;
 use crate::fleet::model::Node;
 
-/// How long an agent runs a revision before that revision crashes it, and how long it then takes to start again.
+/// How long an agent survives on a revision that crashes it (`TIME_TO_CRASH`), and how long the agent then takes to
+/// restart (`RESTART_DELAY`).
 const TIME_TO_CRASH: Duration = Duration::from_millis(700);
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 
@@ -25,7 +26,7 @@ const RESTART_DELAY: Duration = Duration::from_secs(1);
 const LEAVE_TIME: Duration = Duration::from_secs(5);
 
 /// The file in which an agent counts its crashes.
-const GUARD_FILE: &str = "hub-definitions-guard.json";
+const CRASH_COUNT_FILE: &str = "hub-definitions-guard.json";
 
 /// The directory in which an agent records the files that it has written.
 const FILE_RECORDS_DIRECTORY: &str = "hub-files";
@@ -49,10 +50,10 @@ enum Event {
 pub(super) struct Shops {
     /// The parent of the tills' output directories.
     output: TempDir,
-    /// The times in which a host has no power, and in which a server has no uplink.
+    /// The periods in which a host has no power (`power_cuts`), and in which a server has no uplink (`uplink_cuts`).
     power_cuts: Vec<(Node, Range<u64>)>,
     uplink_cuts: Vec<(Node, Range<u64>)>,
-    /// When each agent that runs a crashing revision will crash, by host name.
+    /// The time of each agent's next crash, by host name. Contains only agents that run a crashing revision.
     next_crashes: BTreeMap<String, u64>,
     events: Vec<(u64, Event)>,
 }
@@ -147,7 +148,7 @@ impl Run<'_> {
         }
     }
 
-    /// Checks that no site can still revert what it runs.
+    /// Checks that every site has confirmed its revision, and therefore cannot revert it.
     pub(super) fn check_confirmed(&self) -> Result<(), String> {
         let is_confirmed = |site: usize| {
             let store = self.fleet.host(server(site)).life.as_ref().and_then(|life| life.store());
@@ -164,15 +165,15 @@ impl Run<'_> {
         clock.deadline_us(delay)..clock.deadline_us(delay + length)
     }
 
-    pub(super) fn switch_off_tills(&mut self, absence: Absence) -> Result<(), String> {
+    pub(super) fn switch_off_tills(&mut self, absence: TillDowntime) -> Result<(), String> {
         if self.bug == Some(Bug::ServerCountsAsTill) {
             self.give_servers_the_role_of_tills()?;
         }
         // The times at which the tills leave, at which they stop, and at which the operator makes the change.
         let (leave, stop, change) = match absence.start {
-            Departure::PowerCut(lead) => (None, Duration::ZERO, lead),
-            Departure::Shutdown(lead) => (Some(Duration::ZERO), LEAVE_TIME, LEAVE_TIME + lead),
-            Departure::LaterShutdown(delay) => (Some(delay), delay + LEAVE_TIME, Duration::ZERO),
+            TillShutdown::PowerCut(lead) => (None, Duration::ZERO, lead),
+            TillShutdown::Shutdown(lead) => (Some(Duration::ZERO), LEAVE_TIME, LEAVE_TIME + lead),
+            TillShutdown::LaterShutdown(delay) => (Some(delay), delay + LEAVE_TIME, Duration::ZERO),
         };
         let period = self.period(stop, change.saturating_sub(stop) + absence.length);
         let leave_us = leave.map(|delay| self.fleet.ground.clock.deadline_us(delay));
@@ -234,15 +235,15 @@ impl Run<'_> {
         if have_ended { Ok(()) } else { Err(format!("convergence: hosts are still down: {power_cuts:?}")) }
     }
 
-    /// Brings the hosts and uplinks into the state that the outages and the running revisions demand.
+    /// Updates the hosts and uplinks to match the scheduled outages and the effects of the running revisions.
     pub(super) fn apply_faults(&mut self) -> Result<(), String> {
         let now_us = self.now_us();
         let due: Vec<_> = self.shops.events.extract_if(.., |(at_us, _)| *at_us <= now_us).collect();
         due.into_iter().for_each(|(_, event)| self.play_event(event));
         for site in 0..SITES {
             let ShopView { server: at_server, till: at_till, .. } = self.ledger.shops[site];
-            self.crash_if(server(site), self.ledger.flaw_of(at_server) == Some(Flaw::CrashesServer))?;
-            self.crash_if(till(site), self.ledger.flaw_of(at_till) == Some(Flaw::CrashesTill))?;
+            self.simulate_crash_loop(server(site), self.ledger.flaw_of(at_server) == Some(Flaw::CrashesServer))?;
+            self.simulate_crash_loop(till(site), self.ledger.flaw_of(at_till) == Some(Flaw::CrashesTill))?;
         }
         let Shops { power_cuts, uplink_cuts, .. } = &mut self.shops;
         power_cuts.retain(|(_, period)| now_us < period.end);
@@ -267,7 +268,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    fn crash_if(&mut self, node: Node, runs_crashing_revision: bool) -> Result<(), String> {
+    fn simulate_crash_loop(&mut self, node: Node, runs_crashing_revision: bool) -> Result<(), String> {
         let name = &self.fleet.host(node).name;
         if !runs_crashing_revision {
             self.shops.next_crashes.remove(name);
@@ -278,9 +279,10 @@ impl Run<'_> {
             return Ok(());
         }
         let data_dir = Path::new(self.fleet.host(node).config["data_dir"].as_str().expect("a data directory"));
-        // The path is missing if the agent has not written it again since the last crash.
+        // Ignore errors, because the file or directory is missing if the agent has not recreated it since the last
+        // crash.
         let _ = match self.bug {
-            Some(Bug::ForgottenCrashes) => fs::remove_file(data_dir.join(GUARD_FILE)),
+            Some(Bug::ForgottenCrashes) => fs::remove_file(data_dir.join(CRASH_COUNT_FILE)),
             Some(Bug::ForgottenFiles) => fs::remove_dir_all(data_dir.join(FILE_RECORDS_DIRECTORY)),
             _ => Ok(()),
         };

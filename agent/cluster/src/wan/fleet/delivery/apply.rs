@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::backoff::Backoff;
-use agent_core::fleet::applied::confirmation::{self, Revert, apply_offer_command, track_offer_command};
+use agent_core::fleet::applied::confirmation::{self, Revert, apply_offer_command, record_offer_status_command};
 use agent_core::fleet::applied::limits::{SiteLimits, is_content_validated};
 use agent_core::fleet::applied::{plan, transfer};
 use agent_core::fleet::blob::{self, BlobRef};
@@ -68,7 +68,7 @@ impl Fleet {
             let leadership = self.deps.consensus.leadership();
             tokio::select! {
                 biased;
-                _ = self.deps.consensus.leadership_changed(&leadership) => {}
+                _ = self.deps.consensus.wait_for_leadership_change(&leadership) => {}
                 never = self.reconcile_continuously(), if leadership.is_self => match never {},
             }
             self.set_rejected(None);
@@ -106,8 +106,8 @@ impl Fleet {
         }
     }
 
-    /// Makes one attempt to bring the site to its desired state. `is_rejected` records that the offer has already been
-    /// rejected with these limits.
+    /// Makes one attempt to bring the site to its desired state. `is_rejected` records whether `offer` has already been
+    /// rejected under the current `limits`.
     async fn reconcile(
         &self,
         offer: Option<Arc<Offer>>,
@@ -161,9 +161,10 @@ impl Fleet {
         self.revert_local_changes(limits).await
     }
 
-    /// Records whether the hub still offers a reverted bundle, and returns whether the site must not apply the offer.
+    /// Returns whether an earlier revert prevents the site from applying `offer`. Also records whether the hub still
+    /// offers the reverted bundle.
     async fn is_held_back_after_revert(&self, offer: &Offer) -> Result<bool, ApplyError> {
-        if let Some(command) = self.deps.store.read(|state| track_offer_command(state, offer.as_offered())) {
+        if let Some(command) = self.deps.store.read(|state| record_offer_status_command(state, offer.as_offered())) {
             self.write_as_leader(command).await?;
         }
         Ok(self
@@ -171,7 +172,7 @@ impl Fleet {
             .store
             .read(State::bundle_confirmation)
             .revert_of(offer.as_offered())
-            .is_some_and(Revert::is_holding))
+            .is_some_and(Revert::blocks_bundle))
     }
 
     fn set_rejected(&self, rejected: Option<RejectedRevision>) {
@@ -204,7 +205,7 @@ impl Fleet {
             .await
             .map_err(|error| ApplyError::Rejected(error.to_string()))?;
         self.store_blobs(offer, bundle.items.values().copied().collect(), false).await?;
-        let trusts_open_connection = self.must_trust_open_connection(offer).await?;
+        let trusts_open_connection = self.must_confirm_over_existing_connection(offer).await?;
 
         let (state, planned, site) = (self.deps.store.snapshot(), Arc::clone(offer), Arc::clone(limits));
         let before = state.applied_bundle_record();
@@ -216,7 +217,7 @@ impl Fleet {
         else {
             return Ok(());
         };
-        if !self.is_offered(offer) {
+        if !self.is_current_offer(offer) {
             return Err(ApplyError::Superseded);
         }
         self.write_as_leader(command).await.map_err(|error| match error {
@@ -230,7 +231,7 @@ impl Fleet {
         Ok(())
     }
 
-    /// Stores the content that the hub announces for the site's next maintenance window.
+    /// Downloads and stores the content that the hub has announced, ahead of the site's next maintenance window.
     async fn prefetch(&self, offer: &Arc<Offer>) -> Result<(), ApplyError> {
         let mut blobs: BTreeSet<BlobRef> = prefetch::within_limits(offer.terms.prefetch.iter().copied()).collect();
         self.deps.store.read(|state| blobs.retain(|blob| !state.has_blob(blob)));
@@ -238,7 +239,7 @@ impl Fleet {
         match self.store_blobs(offer, blobs, false).await {
             Ok(()) if bytes > 0 => tracing::info!(bytes, "downloaded content ahead of the maintenance window"),
             Ok(()) | Err(ApplyError::Superseded) => {}
-            // A retry would waste traffic on the same content.
+            // Only log the error, because a retry would waste traffic on the same content.
             Err(ApplyError::Rejected(error)) => {
                 tracing::warn!(error, "could not download ahead of the maintenance window")
             }
@@ -247,12 +248,13 @@ impl Fleet {
         Ok(())
     }
 
-    fn is_offered(&self, offer: &Arc<Offer>) -> bool {
+    fn is_current_offer(&self, offer: &Arc<Offer>) -> bool {
         self.delivery.offer.borrow().as_ref().is_some_and(|current| Arc::ptr_eq(current, offer))
     }
 
     /// Stores the missing chunks of blobs. If `is_inline` is set, the chunks come from the offer itself. A new offer
-    /// can interrupt a download from the hub but not a write, so no write is in flight when this method returns.
+    /// can interrupt a download from the hub, but never interrupts a write. No write is therefore in flight when this
+    /// method returns.
     async fn store_blobs(
         &self,
         offer: &Arc<Offer>,
@@ -300,7 +302,7 @@ impl Fleet {
         Ok(())
     }
 
-    /// Restores the items of the applied bundle. Needs no connection to the hub.
+    /// Undoes local changes to the items of the applied bundle. This works without a connection to the hub.
     async fn revert_local_changes(&self, limits: &Arc<SiteLimits>) -> Result<(), ApplyError> {
         let (state, limits) = (self.deps.store.snapshot(), Arc::clone(limits));
         let Some(applied) = state.applied_bundle_record() else { return Ok(()) };

@@ -1,5 +1,5 @@
-//! The hub's cache of decoded revisions, bundles and updates. Sites with equal bundles share the cached
-//! values. Content with placeholders is expanded here, and exists only while its bundle is cached.
+//! The hub's cache of decoded revisions, bundles and updates. Sites with equal bundles share the cached values. This
+//! module also expands placeholders in content. The expanded content exists only while its bundle is cached.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -25,22 +25,24 @@ use crate::wan::fleet::Fleet;
 
 /// The maximum number of cached revisions: enough for the stable revision, the candidate, and a few older revisions
 /// that reconnecting sites still run.
-const REVISIONS_MAX: usize = 6;
+const CACHED_REVISIONS_MAX: usize = 6;
 
 /// The maximum number of cached bundles of one revision, and the maximum number of cached updates. A full cache is
 /// emptied.
-const ENTRIES_MAX: usize = 32;
+const ENTRIES_PER_CACHE_MAX: usize = 32;
 
 struct DecodedRevision {
-    /// The modify index of the revision's document. The index is compared because a restore can change a revision.
+    /// The modify index of the revision's document. The cache checks this index because a restore can change a
+    /// revision.
     index: Index,
     revision: Revision,
-    /// The cached bundles, keyed by the assignments that each bundle consists of.
+    /// The cached bundles. Each key lists the assignments that make up the bundle.
     bundles: Mutex<BTreeMap<Vec<usize>, Arc<SiteBundle>>>,
     has_placeholders: bool,
-    /// The cached bundles that have a site's values, keyed by the site's name and labels.
+    /// The cached bundles whose placeholders were replaced with a site's values, keyed by the site's name and labels.
     expanded_bundles: Mutex<BTreeMap<(String, Labels), Arc<SiteBundle>>>,
-    /// The result of [`Revision::check_values`] by site name, each with the site record that was checked.
+    /// The cached results of [`Revision::check_values`], keyed by site name. Each entry also refers to the site record
+    /// that was checked.
     value_checks: Mutex<BTreeMap<String, (Weak<Site>, Option<Arc<ExpansionError>>)>>,
 }
 
@@ -71,7 +73,7 @@ pub(super) struct SiteBundle {
     pub bundle: Bundle,
     pub position: BundleVersion,
     pub blobs: BTreeSet<Digest>,
-    /// The content that has the site's values. The blob store has all other content.
+    /// The content whose placeholders were replaced with the site's values. All other content is in the blob store.
     expanded: ExpandedContents,
 }
 
@@ -85,7 +87,7 @@ impl SiteBundle {
         self.expanded.get(&blob.digest).cloned().or_else(|| state.blob(blob))
     }
 
-    /// Returns a chunk, or `None` unless it belongs to the content of this bundle.
+    /// Returns the requested chunk, or `None` if the chunk is not part of this bundle's content.
     pub fn chunk(&self, state: &State, ChunkId { digest, number }: &ChunkId) -> Option<Vec<u8>> {
         if let Some(content) = self.expanded.get(digest) {
             return content.chunks(CHUNK_BYTES).nth(*number as usize).map(<[u8]>::to_vec);
@@ -95,8 +97,8 @@ impl SiteBundle {
     }
 }
 
-/// The inputs from which a site's bundle is computed. A connection stores these inputs instead of the bundle. They
-/// exist only for a site that has all the values that the revision needs.
+/// The inputs from which a site's bundle is computed. A connection stores these inputs instead of the bundle. A
+/// `BundleSource` is created only if every placeholder in the site's part of the revision has a value for that site.
 pub(super) struct BundleSource {
     decoded: Arc<DecodedRevision>,
     site: Arc<Site>,
@@ -130,7 +132,8 @@ impl BundleSource {
 pub(super) struct BundleCache {
     /// The decoded revisions, with the most recently used revision last.
     revisions: Mutex<VecDeque<Arc<DecodedRevision>>>,
-    /// The lock that connections hold while they decode a revision, so that only one of them does.
+    /// The lock that a connection holds while it decodes a revision, so that each revision is decoded by only one
+    /// connection.
     decoding: tokio::sync::Mutex<()>,
     updates: Mutex<BTreeMap<(Option<Digest>, BundleVersion), Bytes>>,
 }
@@ -174,7 +177,7 @@ impl BundleCache {
         let (decoded, mut revisions) = (Arc::new(DecodedRevision::new(index, revision)), self.revisions.lock());
         revisions.retain(|cached| (cached.revision.id, cached.index) != (decoded.revision.id, index));
         revisions.push_back(Arc::clone(&decoded));
-        if revisions.len() > REVISIONS_MAX {
+        if revisions.len() > CACHED_REVISIONS_MAX {
             revisions.pop_front();
         }
         decoded
@@ -200,7 +203,8 @@ impl Fleet {
         Some(self.current_targets(state)?.revision(name))
     }
 
-    /// The digest of the items that a revision gives a site. `None` if the site can get no bundle of that revision.
+    /// The digest of the items that a revision assigns to a site. `None` if the site's bundle cannot be computed for
+    /// that revision.
     pub async fn items_digest(&self, name: &str, record: &Arc<Site>, id: RevisionId) -> Option<Digest> {
         let state = self.deps.store.snapshot();
         let source = self.delivery.bundles.load_bundle_source(&state, id, name, Arc::clone(record)).await?;
@@ -214,8 +218,9 @@ impl Fleet {
             .is_some_and(|decoded| decoded.revision.items().any(|item| part_of_item(item.kind, &item.name).is_some()))
     }
 
-    /// Removes the sites that run the revision `from` and its releases with their current labels, and whose items `to`
-    /// leaves unchanged.
+    /// Removes from `sites` every site that is unaffected by a change from revision `from` to revision `to`. A site is
+    /// unaffected if two conditions hold. First, both revisions give the site the same items. Second, the site has
+    /// already applied `from` with its current labels, and runs the releases of `from`.
     pub(in crate::wan::fleet) fn without_unaffected_sites(
         &self,
         mut sites: Vec<SiteState>,
@@ -240,8 +245,9 @@ impl Fleet {
         sites
     }
 
-    /// Adds the reason to the report of each site whose desired revision the hub withholds.
-    pub(in crate::wan::fleet) fn add_withheld_revisions(&self, state: &State, sites: &mut [SiteState]) {
+    /// If the hub withholds a site's desired revision because the revision cannot be expanded, adds the reason to that
+    /// site's report.
+    pub(in crate::wan::fleet) fn add_withheld_revisions_to_reports(&self, state: &State, sites: &mut [SiteState]) {
         let mut revisions = BTreeMap::new();
         for site in sites {
             let Some(id) = site.desired else { continue };
@@ -273,7 +279,7 @@ fn cached_bundle<K: Ord>(
 
 fn insert_bounded<K: Ord, V>(cache: &Mutex<BTreeMap<K, V>>, key: K, value: V) {
     let mut cache = cache.lock();
-    if cache.len() >= ENTRIES_MAX {
+    if cache.len() >= ENTRIES_PER_CACHE_MAX {
         cache.clear();
     }
     cache.insert(key, value);

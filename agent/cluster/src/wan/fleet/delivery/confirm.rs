@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use std::io;
 use std::time::Duration;
 
-use agent_core::fleet::applied::confirmation::{self, Outcome, Reachability, Step, Watch, conclude_command};
+use agent_core::fleet::applied::confirmation::{self, Outcome, Reachability, Step, Watch, record_outcome_command};
 use agent_core::state::State;
 use agent_core::state::tables::Index;
 use tokio::sync::watch;
@@ -17,11 +17,12 @@ use super::run_cpu_work;
 use crate::gossip::GossipHandle;
 use crate::wan::fleet::Fleet;
 
-/// The delay after an outcome could not be recorded.
+/// The delay before a retry if an outcome could not be recorded.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The watch of one version of the applied bundle and its confirmation.
-struct CurrentWatch {
+/// The monitoring state that is used to decide whether to confirm or revert the applied bundle. The state is valid only
+/// until the bundle or its confirmation record changes.
+struct ConfirmationMonitor {
     index: Index,
     hub: String,
     watch: Watch,
@@ -30,19 +31,20 @@ struct CurrentWatch {
 impl Fleet {
     /// Confirms or reverts new bundles whenever this server is the leader.
     pub(in crate::wan::fleet) async fn confirm_bundles(&self, gossip: &GossipHandle) {
-        // The watch outlives a term, so that repeated elections cannot postpone a revert forever.
+        // Keep the monitoring state across Raft terms, so that repeated elections cannot postpone a revert forever.
         let mut current = None;
         loop {
             let leadership = self.deps.consensus.leadership();
             tokio::select! {
                 biased;
-                _ = self.deps.consensus.leadership_changed(&leadership) => {}
+                _ = self.deps.consensus.wait_for_leadership_change(&leadership) => {}
                 never = self.confirm_continuously(gossip, &mut current), if leadership.is_self => match never {},
             }
         }
     }
 
-    /// Watches whether the unconfirmed bundle blocks new connections to the hub. Applies only to the site's leader.
+    /// Returns a receiver that reports whether the unconfirmed bundle blocks new connections to the hub. The value is
+    /// meaningful only on the site's leader.
     pub(in crate::wan::fleet) fn new_connections_blocked(&self) -> watch::Receiver<bool> {
         self.delivery.new_connections_blocked.subscribe()
     }
@@ -51,10 +53,14 @@ impl Fleet {
         self.delivery.new_connections_blocked.send_if_modified(|last| std::mem::replace(last, blocked) != blocked);
     }
 
-    async fn confirm_continuously(&self, gossip: &GossipHandle, current: &mut Option<CurrentWatch>) -> Infallible {
+    async fn confirm_continuously(
+        &self,
+        gossip: &GossipHandle,
+        current: &mut Option<ConfirmationMonitor>,
+    ) -> Infallible {
         loop {
             let changed = self.deps.store.watch(&confirmation::topics());
-            *current = self.deps.store.read(|state| self.resume_or_start_watch(state, current.take()));
+            *current = self.deps.store.read(|state| self.resume_or_start_monitor(state, current.take()));
             self.set_new_connections_blocked(false);
             let Some(current) = current else {
                 changed.await;
@@ -72,18 +78,19 @@ impl Fleet {
         }
     }
 
-    fn resume_or_start_watch(&self, state: &State, last: Option<CurrentWatch>) -> Option<CurrentWatch> {
+    fn resume_or_start_monitor(&self, state: &State, last: Option<ConfirmationMonitor>) -> Option<ConfirmationMonitor> {
         let index = state.confirmation_index();
         last.filter(|last| last.index == index).or_else(|| {
             let (record, confirmation) = (state.applied_bundle_record()?, state.bundle_confirmation());
             let watch = Watch::new(&confirmation, record.revision, self.env.now(), self.env.random.u64())?;
-            Some(CurrentWatch { index, hub: confirmation.revert.map_or(record.hub, |revert| revert.hub), watch })
+            Some(ConfirmationMonitor { index, hub: confirmation.revert.map_or(record.hub, |revert| revert.hub), watch })
         })
     }
 
-    async fn wait_for_outcome(&self, gossip: &GossipHandle, current: &mut CurrentWatch) -> Outcome {
+    async fn wait_for_outcome(&self, gossip: &GossipHandle, current: &mut ConfirmationMonitor) -> Outcome {
         loop {
-            // The statuses are missing only if a later term has begun, which also ends this future.
+            // `node_states` returns `None` only if a later Raft term has begun. Waiting forever is safe in that case,
+            // because this future is about to be dropped.
             let Some((nodes, _)) = self.node_states(&gossip.roster()) else { return std::future::pending().await };
             match current.watch.step(self.env.now(), &nodes) {
                 Step::Wait(until) => sleep_until(self.env.deadline(until)).await,
@@ -107,13 +114,14 @@ impl Fleet {
             return Ok(());
         }
         let (revision, bytes) = (state.applied_revision(), estimate_bytes_to_process(&state.applied_bundle()));
-        let planning = move || match conclude_command(&state, &outcome, &limits) {
+        let planning = move || match record_outcome_command(&state, &outcome, &limits) {
             Ok(command) => (command, Ok(outcome)),
-            Err(error) => (conclude_command(&state, &Outcome::Confirmed, &limits).ok().flatten(), Err(error)),
+            Err(error) => (record_outcome_command(&state, &Outcome::Confirmed, &limits).ok().flatten(), Err(error)),
         };
         let (Some(command), result) = run_cpu_work(bytes, planning).await else { return Ok(()) };
         let written = self.write_as_leader(command).await;
-        // A write that reports an error may still have taken effect.
+        // Signal the revert before checking `written`, because a write that reports an error may still have taken
+        // effect.
         if matches!(result, Ok(Outcome::Reverted { .. })) {
             self.delivery.reverts.send_replace(());
         }
@@ -131,12 +139,13 @@ impl Fleet {
         result
     }
 
-    /// Finds out, before an offer is applied, whether only the open connection will be able to confirm it. Some networks
-    /// never allow the second connection that a test opens, and no bundle must be blamed for that.
+    /// Returns whether the site must confirm `offer` over its existing connection to the hub, instead of a new
+    /// connection. Call this before applying the offer. An uplink test opens a second connection, but some networks
+    /// never allow one. A test that fails for this reason must not be blamed on the bundle.
     ///
     /// # Errors
-    /// The offer was reverted, and the outage continues.
-    pub(super) async fn must_trust_open_connection(&self, offer: &Offer) -> io::Result<bool> {
+    /// The site has already reverted this offer, and the hub is still unreachable.
+    pub(super) async fn must_confirm_over_existing_connection(&self, offer: &Offer) -> io::Result<bool> {
         if *self.delivery.last_uplink_test.lock() == Some(Reachability::NewConnection) {
             return Ok(false);
         }
@@ -148,7 +157,8 @@ impl Fleet {
             return Ok(false);
         }
         match self.test_and_record_uplink(&offer.hub).await {
-            // An offer stays until its connection times out.
+            // An offer does not prove that the hub is reachable, because the site keeps the offer until the connection
+            // to the hub times out.
             Reachability::Unreachable if confirmation.revert_of(offer.as_offered()).is_some() => {
                 Err(io::Error::other("the hub does not respond"))
             }

@@ -55,7 +55,7 @@ pub(super) struct Delivery {
 }
 
 impl Fleet {
-    /// Sets what this site accepts from its hub. A rejected bundle is validated again.
+    /// Sets the limits on what this site accepts from its hub. A previously rejected bundle is then validated again.
     pub fn set_site_limits(&self, limits: SiteLimits) {
         self.delivery.limits.send_replace(Some(Arc::new(limits)));
     }
@@ -70,8 +70,8 @@ impl Fleet {
         self.delivery.limits.borrow().as_ref().is_some_and(|limits| limits.may_replace_plugin(name))
     }
 
-    /// Watches the revision that this site has rejected, for as long as it is the hub's target. Applies only to the
-    /// site's leader.
+    /// Returns a receiver for the revision that this site has rejected. The value is cleared when that revision stops
+    /// being the hub's target. The value is meaningful only on the site's leader.
     pub(crate) fn rejected_revision(&self) -> watch::Receiver<Option<RejectedRevision>> {
         self.delivery.rejected.subscribe()
     }
@@ -91,7 +91,7 @@ async fn run_cpu_work<T: Send + 'static>(bytes: u64, work: impl FnOnce() -> T + 
     match spawn_blocking(work).await.map_err(|error| error.try_into_panic()) {
         Ok(result) => result,
         Err(Ok(panic)) => std::panic::resume_unwind(panic),
-        // The runtime is shutting down.
+        // The task was canceled, which means that the runtime is shutting down.
         Err(Err(_)) => std::future::pending().await,
     }
 }

@@ -1,4 +1,5 @@
-//! Decides what the hub offers a site next: its target, or only content to download ahead of its maintenance window.
+//! Decides what the hub offers a site next: the site's target revision, or only content to download ahead of the site's
+//! maintenance window.
 
 use std::sync::Arc;
 
@@ -12,14 +13,15 @@ use super::bundles::{BundleSource, SiteBundle};
 use crate::wan::fleet::Fleet;
 
 /// What the hub has offered on one stream.
-pub(super) struct Offered {
+pub(super) struct StreamOfferState {
     /// The last offered bundle, or else the bundle that the site had when it opened the stream.
     pub version: BundleVersion,
     /// The inputs of the last offered bundle.
     pub source: Option<BundleSource>,
     /// The last list of blobs to prefetch.
     pub prefetch: Vec<BlobRef>,
-    /// The revision that preceded the last offer of different items.
+    /// The value of `version.revision` before the last change to the offered items; `None` if the items have not
+    /// changed on this stream.
     pub changed_from: Option<RevisionId>,
 }
 
@@ -31,48 +33,62 @@ pub(super) struct NextOffer {
 }
 
 impl Fleet {
-    /// Returns the offer for a site, or `None` if the site has that offer already or has no target.
-    pub(super) async fn next_offer(&self, state: &Arc<State>, site: &str, offered: &Offered) -> Option<NextOffer> {
+    /// Returns the next offer for a site. Returns `None` if the site has already received that offer, if the site has
+    /// no target revision, or if the hub cannot compute the site's bundle for that revision.
+    pub(super) async fn next_offer(
+        &self,
+        state: &Arc<State>,
+        site: &str,
+        offered: &StreamOfferState,
+    ) -> Option<NextOffer> {
         let (target, record) = (self.target_bundle_source(state, site).await?, self.site(site)?);
         let next = match self.window_status(site, &record) {
             None => NextOffer { source: Some(target), prefetch: Vec::new() },
             Some(_) => {
                 let (bundle, targets) = (target.bundle(site), self.current_targets(state)?);
                 let (from, to) = (offered.version, bundle.position);
-                let window = self.delaying_window((site, &record), targets.rollout(), from.revision, to.revision);
+                let window = self.window_delaying_revision_change(
+                    (site, &record),
+                    targets.rollout(),
+                    from.revision,
+                    to.revision,
+                );
                 match window.is_some() && from.items != to.items {
-                    true => {
-                        NextOffer { source: None, prefetch: self.blobs_of_target(state, site, offered, &bundle).await }
-                    }
-                    false => {
-                        NextOffer { source: Some(target), prefetch: self.blobs_of_rollout(state, site, &bundle).await }
-                    }
+                    true => NextOffer {
+                        source: None,
+                        prefetch: self.prefetch_blobs_for_target(state, site, offered, &bundle).await,
+                    },
+                    false => NextOffer {
+                        source: Some(target),
+                        prefetch: self.prefetch_blobs_for_rollout(state, site, &bundle).await,
+                    },
                 }
             }
         };
         (next.source.is_some() && next.source != offered.source || next.prefetch != offered.prefetch).then_some(next)
     }
 
-    /// Whether a site's window has closed before the site reported that it applied the offered change. Reports do not
-    /// show whether a change within one revision has been applied.
-    pub(super) fn has_offer_expired(&self, site: &str, offered: &Offered) -> bool {
+    /// Whether a site's maintenance window closed before the site reported that it had applied the offered change. If
+    /// the change keeps the same revision, it counts as not applied, because a report cannot show such a change.
+    pub(super) fn has_offer_expired(&self, site: &str, offered: &StreamOfferState) -> bool {
         let (Some(from), Some(record)) = (offered.changed_from, self.site(site)) else { return false };
         let Some(targets) = self.current_targets(&self.deps.store.snapshot()) else { return false };
         let to = offered.version.revision;
-        self.delaying_window((site, &record), targets.rollout(), from, to).is_some()
+        self.window_delaying_revision_change((site, &record), targets.rollout(), from, to).is_some()
             && (from == to || self.report(site).is_none_or(|stored| stored.report.applied != to))
     }
 
-    /// The blobs to prefetch for a target that waits for the site's window.
-    async fn blobs_of_target(
+    /// The blobs to prefetch while a site's target revision waits for the site's maintenance window.
+    async fn prefetch_blobs_for_target(
         &self,
         state: &Arc<State>,
         site: &str,
-        offered: &Offered,
+        offered: &StreamOfferState,
         target: &Arc<SiteBundle>,
     ) -> Vec<BlobRef> {
-        // Another offer would make the site forget its rejection. A site that no longer has the revision in its report has
-        // reverted it, and is about to report that.
+        // Prefetch nothing if the site has rejected or reverted the target, because another offer would clear the
+        // site's rejection. A revert may not have been reported yet. In that case the report still lists the target as
+        // applied, but `offered` has a different revision.
         let revision = target.position.revision;
         let has_refused = self.report(site).is_some_and(|stored| {
             let has_reverted = stored.report.applied == revision && offered.version.revision != revision;
@@ -86,7 +102,7 @@ impl Fleet {
     }
 
     /// The blobs to prefetch for a rollout that has not selected the site yet.
-    async fn blobs_of_rollout(&self, state: &Arc<State>, site: &str, target: &SiteBundle) -> Vec<BlobRef> {
+    async fn prefetch_blobs_for_rollout(&self, state: &Arc<State>, site: &str, target: &SiteBundle) -> Vec<BlobRef> {
         let upcoming = self.upcoming_bundle(state, site).await;
         upcoming.map(|upcoming| prefetch::select(&upcoming.bundle.items, Some(&target.blobs))).unwrap_or_default()
     }
@@ -96,7 +112,7 @@ impl Fleet {
         bundles.load_bundle_source(state, self.target_revision(state, site)?, site, self.site(site)?).await
     }
 
-    /// The bundle of the active rollout, if the site has a window and may prefetch that bundle.
+    /// The site's bundle in the active rollout, if the site has a maintenance window and may prefetch that bundle.
     pub(super) async fn upcoming_bundle(&self, state: &Arc<State>, site: &str) -> Option<Arc<SiteBundle>> {
         let (targets, record) = (self.current_targets(state)?, self.site(site)?);
         let rollout = targets.rollout();
@@ -104,12 +120,12 @@ impl Fleet {
         Some(self.delivery.bundles.load_bundle_source(state, rollout.to, site, record).await?.bundle(site))
     }
 
-    /// The bundle with the version of `offered`, if the hub can still compute it.
+    /// Returns the bundle that `offered.version` identifies, if the hub can still compute that bundle.
     pub(super) async fn offered_bundle(
         &self,
         state: &Arc<State>,
         site: &str,
-        offered: &Offered,
+        offered: &StreamOfferState,
         target: &Arc<SiteBundle>,
     ) -> Option<Arc<SiteBundle>> {
         if let Some(source) = &offered.source {

@@ -26,9 +26,9 @@ use crate::wan::fleet::quota::with_transfer_timeout;
 /// The delay before a failed subscription is opened again on the same connection.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(3600));
 
-/// How long a subscription must last before the backoff is reset. Otherwise a subscription that keeps failing right
-/// after it opens would waste traffic on frequent retries.
-const STABLE_SUBSCRIPTION_TIME: Duration = Duration::from_secs(60);
+/// How long a subscription must last before the backoff is reset. Without this minimum, a subscription that always
+/// fails right after it opens would waste traffic on frequent retries.
+const BACKOFF_RESET_THRESHOLD: Duration = Duration::from_secs(60);
 
 /// The bundle that a connected hub wants this site to have.
 pub(super) struct Offer {
@@ -59,8 +59,8 @@ impl Offer {
     }
 }
 
-/// A guard that withdraws a hub's offer when the subscription to that hub ends, because the hub may change its target
-/// afterward.
+/// A guard that discards a hub's offer when the subscription to that hub ends. The offer could otherwise become
+/// outdated, because the hub may change its target afterward.
 struct OfferGuard<'a>(&'a watch::Sender<Option<Arc<Offer>>>, &'a str);
 
 impl Drop for OfferGuard<'_> {
@@ -75,12 +75,13 @@ impl Fleet {
     pub(in crate::wan::fleet) async fn subscribe_to_desired_state(&self, hub: &str, uplink: &Uplink) -> Infallible {
         resubscribe(|| async {
             loop {
-                self.wait_for_provider_status(hub, true).await;
+                self.wait_until_hub_provider_status_is(hub, true).await;
                 let mut reverts = self.delivery.reverts.subscribe();
                 let result = tokio::select! {
                     biased;
-                    () = self.wait_for_provider_status(hub, false) => continue,
-                    // The hub must decide again whether the site may change, because its window may have closed.
+                    () = self.wait_until_hub_provider_status_is(hub, false) => continue,
+                    // Subscribe again after a revert, so that the hub checks again whether the site may apply a change.
+                    // The site's maintenance window may have closed since the last check.
                     Ok(()) = reverts.changed() => Ok(()),
                     result = self.receive_updates(hub, uplink) => result,
                 };
@@ -95,7 +96,7 @@ impl Fleet {
         .await
     }
 
-    async fn wait_for_provider_status(&self, hub: &str, is_provider: bool) {
+    async fn wait_until_hub_provider_status_is(&self, hub: &str, is_provider: bool) {
         let mut limits = self.delivery.limits.subscribe();
         let mut changed = self.deps.store.watch(&[Topic::documents(Collection::Site)]);
         while (self.desired_state_hub().as_deref() == Some(hub)) != is_provider {
@@ -107,10 +108,11 @@ impl Fleet {
         }
     }
 
-    /// Receives updates until the hub withdraws its offer by ending the stream, as it does when a window closes.
+    /// Receives updates until the hub withdraws its offer by ending the stream, which happens when a maintenance window
+    /// closes.
     async fn receive_updates(&self, hub: &str, uplink: &Uplink) -> io::Result<()> {
         let _guard = OfferGuard(&self.delivery.offer, hub);
-        // A new leader may not have applied the last bundle yet.
+        // Wait for a read barrier, because a new leader's state may not contain the last bundle yet.
         self.server().barrier().await.map_err(io::Error::other)?;
         let mut bundle = self.deps.store.snapshot().applied_bundle();
         let mut stream = uplink.open().await.map_err(io::Error::other)?;
@@ -137,7 +139,7 @@ async fn resubscribe<F: Future<Output = ()>>(subscribe: impl Fn() -> F) -> Infal
     loop {
         let opened = Instant::now();
         subscribe().await;
-        if opened.elapsed() >= STABLE_SUBSCRIPTION_TIME {
+        if opened.elapsed() >= BACKOFF_RESET_THRESHOLD {
             backoff.reset();
         }
         sleep(backoff.next_delay()).await;
@@ -155,7 +157,7 @@ mod tests {
         let (start, opened) = (Instant::now(), RefCell::new(Vec::new()));
         let subscription = || {
             opened.borrow_mut().push(start.elapsed().as_secs());
-            sleep(if opened.borrow().len() == 4 { STABLE_SUBSCRIPTION_TIME } else { Duration::ZERO })
+            sleep(if opened.borrow().len() == 4 { BACKOFF_RESET_THRESHOLD } else { Duration::ZERO })
         };
         let Err(_) = tokio::time::timeout(Duration::from_secs(71), resubscribe(subscription)).await;
         assert_eq!(opened.into_inner(), [0, 1, 3, 7, 68, 70]);

@@ -15,7 +15,7 @@ use agent_runtime::env::Stream;
 use tokio::io::AsyncWriteExt;
 use tokio::time::sleep;
 
-use super::offer::{NextOffer, Offered};
+use super::offer::{NextOffer, StreamOfferState};
 use crate::wan::exchange::encode_message_head;
 use crate::wan::fleet::Fleet;
 use crate::wan::fleet::quota::with_transfer_timeout;
@@ -35,10 +35,10 @@ impl Fleet {
     ) -> io::Result<()> {
         let mut changed = self.deps.store.watch(&[Targets::topic(), registry::topic(site), window::topic()]);
         let mut transitions = self.windows.transitions.subscribe();
-        let mut offered = Offered { version: from, source: None, prefetch: Vec::new(), changed_from: None };
+        let mut offered = StreamOfferState { version: from, source: None, prefetch: Vec::new(), changed_from: None };
         loop {
-            // Ending the stream withdraws the offer from a site of any version. The site then subscribes again with
-            // the bundle that it really has.
+            // Withdraw an expired offer by ending the stream, because sites of every lictor version understand this
+            // signal. The site then subscribes again, and reports the bundle that it actually has.
             if self.has_offer_expired(site, &offered) {
                 return Ok(());
             }
@@ -53,7 +53,12 @@ impl Fleet {
         }
     }
 
-    async fn send_update(&self, site: &str, offered: &mut Offered, stream: &mut Box<dyn Stream>) -> io::Result<()> {
+    async fn send_update(
+        &self,
+        site: &str,
+        offered: &mut StreamOfferState,
+        stream: &mut Box<dyn Stream>,
+    ) -> io::Result<()> {
         if self.next_offer(&self.deps.store.snapshot(), site, offered).await.is_some() {
             while self.try_send_update(site, offered, stream).await?.is_none() {
                 sleep(RETRY_INTERVAL).await;
@@ -66,7 +71,7 @@ impl Fleet {
     async fn try_send_update(
         &self,
         site: &str,
-        offered: &mut Offered,
+        offered: &mut StreamOfferState,
         stream: &mut Box<dyn Stream>,
     ) -> io::Result<Option<()>> {
         self.wait_for_read_barrier().await;
@@ -98,8 +103,9 @@ impl Fleet {
         Ok(Some(()))
     }
 
-    /// The terms for a revision. Only a change can be reverted, so a site that merely reconnects gets no list of undone
-    /// revisions.
+    /// Returns the terms that are sent with the offer of a revision. The terms list the undone revisions only if
+    /// `is_change` is set. A site that merely reconnects does not need that list, because only a change can be
+    /// reverted.
     fn terms(&self, state: &State, revision: RevisionId, is_change: bool) -> Terms {
         let Some(targets) = self.current_targets(state) else { return Terms::default() };
         let undone = targets.rollout().undone_revisions().filter(|_| is_change).collect();
@@ -123,7 +129,7 @@ impl Fleet {
 
     /// Returns the requested chunks, concatenated. Returns `None` unless all of the chunks belong to the site's current
     /// bundle, or to the bundle that the site may prefetch.
-    pub(in crate::wan::fleet) async fn chunks_for(&self, site: &str, chunks: &[ChunkId]) -> Option<Vec<u8>> {
+    pub(in crate::wan::fleet) async fn read_chunks_for_site(&self, site: &str, chunks: &[ChunkId]) -> Option<Vec<u8>> {
         let state = self.deps.store.snapshot();
         let bundle =
             self.target_bundle_source(&state, site).await.filter(|_| chunks.len() <= FETCH_CHUNKS_MAX)?.bundle(site);
@@ -138,8 +144,9 @@ impl Fleet {
         Some(data)
     }
 
-    /// Whether a release in the site's own bundle lists a file. The stable revision counts too, because the site still
-    /// runs it while delivery is on hold, or while its target waits or is rejected.
+    /// Whether `blob` is a release file in the site's own bundle. Checks both the target revision and the stable
+    /// revision, because the site still runs the stable revision while delivery is on hold, or while the target is
+    /// waiting or has been rejected.
     pub(in crate::wan::fleet) async fn is_release_file_of_site(&self, site: &str, blob: &BlobRef) -> bool {
         let (state, bundles) = (self.deps.store.snapshot(), &self.delivery.bundles);
         let Some(record) = self.site(site) else { return false };
@@ -154,7 +161,7 @@ impl Fleet {
     }
 }
 
-/// Appends the terms to an encoded update, which starts with its length.
+/// Appends the terms to an encoded update. `update` starts with a length prefix.
 fn with_terms(update: &[u8], terms: &Terms) -> io::Result<Vec<u8>> {
     let trailer = if trailer::is_default(terms) { Vec::new() } else { trailer::encode(terms) };
     let mut message = [update, &trailer].concat();

@@ -1,6 +1,7 @@
 //! Serves the mesh tunnels that the other end of a site connection opens.
 //!
-//! Visitors decide how many tunnels are opened, and how fast. Tunnels therefore share no limit with other requests.
+//! The clients of mesh services determine how many tunnels are opened, and how fast. Tunnels therefore share no limit
+//! with other requests.
 
 use std::io;
 use std::sync::Arc;
@@ -20,17 +21,19 @@ use crate::load_shedding::TunnelSlot;
 use crate::wan::exchange::write;
 use crate::wan::fleet::quota;
 use crate::wan::fleet::reply::{Reply, ReplyStart, UNKNOWN_DATACENTER_STATUS};
-use crate::wan::fleet::tunnel::{self, FlowControl, Framing};
+use crate::wan::fleet::tunnel::{self, Framing, FramingTrailer};
 use crate::wan::fleet::tunnel_quota::{TunnelQuota, Window};
 
 /// The limits on the tunnels of one connection.
 pub(super) struct TunnelLimits {
     quota: Arc<TunnelQuota>,
     tunnels_max: u32,
-    /// The rate at which a site opens tunnels. They wait for the lock in the order of their arrival.
+    /// The token bucket that limits how fast a site opens tunnels. Tunnels acquire the lock in the order of their
+    /// arrival.
     rate: Mutex<TokenBucket>,
     forwarding: Semaphore,
-    /// The tunnels that were counted against the request rate, because their kind was not known yet.
+    /// The number of pending refunds for the request rate limit. Each tunnel earns one refund, because its stream was
+    /// charged as a request before the server knew that the stream was a tunnel.
     refunds: AtomicUsize,
 }
 
@@ -45,8 +48,9 @@ impl TunnelLimits {
         }
     }
 
-    /// Returns whether an earlier tunnel has already paid for the next stream's share of the request rate.
-    pub fn take_refund(&self) -> bool {
+    /// Takes one refund if any is available, and returns whether it did. A refund exempts one stream from the request
+    /// rate limit.
+    pub fn take_rate_limit_exemption(&self) -> bool {
         self.refunds.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |refunds| refunds.checked_sub(1)).is_ok()
     }
 }
@@ -70,7 +74,7 @@ impl Connection {
     ) -> io::Result<()> {
         self.tunnels.refunds.fetch_add(1, Ordering::Relaxed);
         let datacenter = &self.fleet.identity.datacenter;
-        let framing = FlowControl::decode(&trailer, datacenter);
+        let framing = FramingTrailer::decode(&trailer, datacenter);
         drop(trailer);
         let OpenTunnel { proxy, window, memory, forwarding: _forwarding } =
             match Box::pin(self.open_tunnel(&call)).await {
@@ -80,7 +84,7 @@ impl Connection {
         call.caller.limits.clear();
         drop(reserved);
         class.mark_as_tunnel();
-        let accepted = if framing == Framing::Frames { FlowControl::encode(datacenter) } else { Vec::new() };
+        let accepted = if framing == Framing::Frames { FramingTrailer::encode(datacenter) } else { Vec::new() };
         write(&mut stream, &ReplyStart::Tunnel, &accepted).await?;
         tokio::select! {
             biased;
@@ -90,7 +94,7 @@ impl Connection {
         }
     }
 
-    /// Admits a tunnel and connects it to its proxy. The error is the response that refuses the tunnel.
+    /// Admits a tunnel and connects it to its proxy. On failure, returns the HTTP response that refuses the tunnel.
     async fn open_tunnel(&self, call: &Call) -> Result<OpenTunnel<'_>, Box<Response>> {
         let (fleet, limits) = (&self.fleet, &self.tunnels);
         let refusal = |status, message: String| Box::new(ApiError::new(status, message).response());
@@ -115,7 +119,9 @@ impl Connection {
             return std::future::pending().await;
         };
         let fleet = &self.fleet;
-        while let Some(grant) = fleet.site_permissions_in(name, &call.to).filter(|grant| grant.exports(service)) {
+        while let Some(grant) =
+            fleet.site_permissions_in_datacenter(name, &call.to).filter(|grant| grant.exports(service))
+        {
             fleet.wait_for_site_permissions_change(name, &call.to, &grant).await;
         }
     }

@@ -1,7 +1,8 @@
 //! Gets the files that this server lacks, one at a time.
 //!
-//! A server first copies what the other servers of its datacenter have, including the partial file of a former leader.
-//! Only the server that holds the site's connection then asks the hub, so each byte crosses the uplink once.
+//! A server first copies the data that the other servers of its datacenter have, including a former leader's partial
+//! file. Only the server that holds the site's connection requests the rest from the hub, so each byte crosses the
+//! uplink once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -24,23 +25,27 @@ use crate::wan::fleet::Fleet;
 use crate::wan::fleet::quota::with_transfer_timeout;
 use crate::wan::fleet::siblings::send_sibling_request;
 
-/// How long a request waits for a transfer. It ends well before a client agent gives up on its server.
-const TRANSFER_WAIT: Duration = Duration::from_secs(4);
+/// How long a request waits for a transfer. This is much shorter than the time that a client agent waits for its
+/// server.
+const TRANSFER_WAIT_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// How long a failed transfer answers requests with its error, so that every waiting node learns of the failure.
-const FAILURE_LIFETIME: Duration = Duration::from_secs(3);
+/// How long a failed transfer's error is kept. During this time, requests for the file receive that error, so that
+/// every waiting node learns of the failure.
+const TRANSFER_ERROR_RETENTION: Duration = Duration::from_secs(3);
 
-/// The delay before a request is repeated. It is shorter than [`FAILURE_LIFETIME`].
+/// The delay before a request is repeated. It is shorter than [`TRANSFER_ERROR_RETENTION`].
 const REPEAT_DELAY: Duration = Duration::from_millis(500);
 
 const SIBLING_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a server that did not respond is skipped. Otherwise each file would wait for it, until its connection ends.
-const UNRESPONSIVE_SIBLING_PAUSE: Duration = Duration::from_secs(60);
+/// How long to skip a server that did not respond. Without this pause, every file transfer would wait for the
+/// unresponsive server until its connection ends.
+const UNRESPONSIVE_SIBLING_BACKOFF: Duration = Duration::from_secs(60);
 
 const REPLY_BYTES_MAX: usize = CHUNK_BYTES + 1024;
 
-/// The transfers that are queued or running (`None`), and those that have just failed.
+/// The transfers, keyed by file. The value is `None` while a transfer is queued or running. For a transfer that has
+/// just failed, the value holds the time of the failure and the error.
 pub(super) type Transfers = BTreeMap<BlobRef, Option<(Instant, FetchError)>>;
 
 /// A server that may have a file.
@@ -87,10 +92,11 @@ fn decode_chunk(message: &Bytes) -> ChunkResult {
 }
 
 impl Fleet {
-    /// Queues a transfer unless there is one. Returns whether it has completed within [`TRANSFER_WAIT`].
+    /// Queues a transfer of `blob` unless one already exists. Returns whether the transfer has completed within
+    /// [`TRANSFER_WAIT_TIMEOUT`].
     pub(super) async fn wait_for_transfer(&self, blob: BlobRef) -> Result<bool, FetchError> {
         self.releases.transfers.send_modify(|all| {
-            all.retain(|_, failure| failure.as_ref().is_none_or(|(at, _)| at.elapsed() < FAILURE_LIFETIME));
+            all.retain(|_, failure| failure.as_ref().is_none_or(|(at, _)| at.elapsed() < TRANSFER_ERROR_RETENTION));
             all.entry(blob).or_default();
         });
         let mut transfers = self.releases.transfers.subscribe();
@@ -98,7 +104,7 @@ impl Fleet {
             let all = transfers.wait_for(|all| !matches!(all.get(&blob), Some(None))).await.ok()?;
             all.get(&blob).cloned().flatten()
         };
-        match timeout(TRANSFER_WAIT, ended).await {
+        match timeout(TRANSFER_WAIT_TIMEOUT, ended).await {
             Ok(Some((_, error))) => Err(error),
             Ok(None) => Ok(true),
             Err(_) => Ok(false),
@@ -114,7 +120,7 @@ impl Fleet {
             if let Err(error @ (FetchError::Disk(_) | FetchError::Damaged | FetchError::Missing)) = &result {
                 tracing::warn!(digest = %blob.digest, %error, "could not get a file of a release");
             }
-            // This change also starts the next transfer.
+            // Changing `transfers` also wakes the enclosing loop, which then starts the next transfer.
             self.releases.transfers.send_modify(|all| match result {
                 Ok(()) => _ = all.remove(&blob),
                 Err(error) => _ = all.insert(blob, Some((Instant::now(), error))),
@@ -126,15 +132,16 @@ impl Fleet {
         if self.deps.release_files.stored_bytes(blob).await == 0 {
             self.remove_replaced_release_files().await;
         }
-        match self.copy_from_all_sources(blob, ChunkScope::Partial).await {
-            // The damage may be in another server's partial file, which no digest has verified.
-            Err(FetchError::Damaged) => self.copy_from_all_sources(blob, ChunkScope::Complete).await,
+        match self.download_from_any_source(blob, ChunkScope::Partial).await {
+            // Retry with complete files only. The damage may come from another server's partial file, which has not
+            // been verified against a digest.
+            Err(FetchError::Damaged) => self.download_from_any_source(blob, ChunkScope::Complete).await,
             result => result,
         }
     }
 
     /// At a site: deletes the files of earlier releases. This happens only when the download of another release starts,
-    /// so that a rollout that is undone and repeated resumes its download.
+    /// so that a partial download can resume if a rollout is undone and then repeated.
     async fn remove_replaced_release_files(&self) {
         let kept: Option<BTreeSet<Digest>> = self.deps.store.read(|state| {
             state.applied_bundle_record().filter(|applied| !applied.is_undo)?;
@@ -145,34 +152,34 @@ impl Fleet {
         }
     }
 
-    async fn copy_from_all_sources(&self, blob: BlobRef, scope: ChunkScope) -> Result<(), FetchError> {
+    async fn download_from_any_source(&self, blob: BlobRef, scope: ChunkScope) -> Result<(), FetchError> {
         if self.deps.release_files.append(blob, 0, Vec::new()).await? == blob.size {
             return Ok(());
         }
         let siblings = self.releases.siblings.lock().clone();
         let unresponsive = &self.releases.unresponsive;
-        unresponsive.lock().retain(|_, since| since.elapsed() < UNRESPONSIVE_SIBLING_PAUSE);
+        unresponsive.lock().retain(|_, since| since.elapsed() < UNRESPONSIVE_SIBLING_BACKOFF);
         for sibling in siblings {
             let address = sibling.address();
             if sibling.has_ended() || unresponsive.lock().contains_key(&address) {
                 continue;
             }
-            match self.copy_from(&Source::Sibling(sibling, scope), blob).await {
+            match self.download_from_source(&Source::Sibling(sibling, scope), blob).await {
                 result @ (Ok(()) | Err(FetchError::Disk(_) | FetchError::Damaged)) => return result,
                 Err(FetchError::Offline) => _ = unresponsive.lock().insert(address, Instant::now()),
                 Err(_) => {}
             }
         }
-        let hub = self.release_hub().ok_or(FetchError::Missing)?;
+        let hub = self.hub_assigning_releases().ok_or(FetchError::Missing)?;
         let source = match self.route_to_hub(&hub).ok_or(FetchError::Offline)? {
             route if route.is_local => Source::Hub(route.uplink),
             route => Source::Sibling(route.uplink, ChunkScope::Hub),
         };
-        self.copy_from(&source, blob).await
+        self.download_from_source(&source, blob).await
     }
 
     /// Appends a source's chunks until the file is complete.
-    async fn copy_from(&self, source: &Source, blob: BlobRef) -> Result<(), FetchError> {
+    async fn download_from_source(&self, source: &Source, blob: BlobRef) -> Result<(), FetchError> {
         let files = &self.deps.release_files;
         let mut offset = files.append(blob, 0, Vec::new()).await?;
         while offset < blob.size {
@@ -190,7 +197,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_empty_reply_identifies_an_old_hub_and_no_text_of_a_remote_error_is_kept() {
+    fn decode_chunk_detects_an_old_hub_by_its_empty_reply_and_discards_remote_error_text() {
         let decode = |reply: ChunkReply, data: &[u8]| {
             decode_chunk(&Bytes::from([&postcard::to_allocvec(&reply).unwrap()[..], data].concat()))
         };

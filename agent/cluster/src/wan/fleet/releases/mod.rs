@@ -8,7 +8,8 @@
 //! ```
 //!
 //! A server serves nodes and sites only from its own complete files. A request for a missing file queues a transfer and
-//! waits briefly, so a slow uplink neither holds a request open nor loses the transfer when a node gives up.
+//! waits briefly. A slow uplink therefore does not hold a request open, and the transfer continues when a node stops
+//! waiting.
 
 mod contact;
 mod fetch;
@@ -33,12 +34,12 @@ use super::connections::Route;
 use super::quota::with_transfer_timeout;
 use crate::wan::exchange::write;
 
-/// The maximum number of chunks that a hub server is sending to its sites. Chunks have their own limit, so that a
-/// rollout over slow uplinks cannot use up the buffers of other requests.
+/// The maximum number of chunks that a hub server sends to its sites concurrently. Chunks have their own limit, so that
+/// a rollout over slow uplinks cannot use up the buffers of other requests.
 const CHUNKS_IN_FLIGHT_MAX: usize = 128;
 
-/// How long a site's request waits for its turn, before the site is told to repeat it.
-const TURN_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a site's chunk request waits for its turn. After this time, the site is told to repeat the request.
+const CHUNK_QUEUE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A chunk, or `None` while the server is still getting the file.
 type ChunkResult = Result<Option<Vec<u8>>, FetchError>;
@@ -47,7 +48,7 @@ type ChunkResult = Result<Option<Vec<u8>>, FetchError>;
 pub(super) struct Releases {
     /// The connections to the other servers of this datacenter.
     siblings: Mutex<Vec<Uplink>>,
-    /// When a request to each of those servers last got no response.
+    /// The time at which each of the other servers last failed to respond to a request.
     unresponsive: Mutex<BTreeMap<SocketAddr, Instant>>,
     transfers: watch::Sender<fetch::Transfers>,
     chunks_in_flight: Semaphore,
@@ -91,8 +92,8 @@ impl Fleet {
     /// At a site: returns a chunk of an assigned file, or `None` while this server is still getting the file.
     ///
     /// # Errors
-    /// [`FetchError`].
-    pub async fn release_chunk(&self, request: ChunkRequest) -> Result<Option<Vec<u8>>, FetchError> {
+    /// Returns a [`FetchError`] if the file is not assigned to this site, or cannot be fetched or read.
+    pub async fn read_release_chunk(&self, request: ChunkRequest) -> Result<Option<Vec<u8>>, FetchError> {
         self.require_assigned(request.blob).await?;
         self.read_or_fetch(request).await
     }
@@ -101,7 +102,7 @@ impl Fleet {
     /// in which case the transfer continues.
     ///
     /// # Errors
-    /// [`FetchError`].
+    /// Returns a [`FetchError`] if the file is not assigned to this site, or the transfer fails.
     pub async fn fetch_release_file(&self, blob: BlobRef) -> Result<bool, FetchError> {
         self.require_assigned(blob).await?;
         self.wait_for_transfer(blob).await
@@ -109,7 +110,8 @@ impl Fleet {
 
     async fn require_assigned(&self, blob: BlobRef) -> Result<(), FetchError> {
         let is_assigned = || self.deps.store.read(|state| state.assigned_downloads().contains(&blob));
-        // The node may have learned of the release from a server that is ahead of this one.
+        // Check again after a read barrier, because the requesting node may have learned of the release from a server
+        // that is ahead of this server.
         if is_assigned() || self.server().barrier().await.is_ok() && is_assigned() {
             return Ok(());
         }
@@ -126,7 +128,7 @@ impl Fleet {
     }
 
     /// The hub that assigns releases to this site.
-    fn release_hub(&self) -> Option<String> {
+    fn hub_assigning_releases(&self) -> Option<String> {
         self.desired_state_hub().or_else(|| self.hubs().into_iter().next())
     }
 
@@ -147,11 +149,14 @@ impl Fleet {
                 let read = self.deps.release_files.read(request.blob, request.offset, scope == ChunkScope::Partial);
                 read.await.map_err(FetchError::from).and_then(|chunk| chunk.map(Some).ok_or(FetchError::Missing))
             }
-            // Two former leaders would otherwise wait for each other.
-            ChunkScope::Hub if self.release_hub().and_then(|hub| self.connections.local_route(&hub)).is_none() => {
+            // Fail unless this server has its own connection to the hub. Without this check, two former leaders could
+            // each request the chunk from the other, and both would wait.
+            ChunkScope::Hub
+                if self.hub_assigning_releases().and_then(|hub| self.connections.local_route(&hub)).is_none() =>
+            {
                 Err(FetchError::Offline)
             }
-            ChunkScope::Hub => self.release_chunk(request).await,
+            ChunkScope::Hub => self.read_release_chunk(request).await,
         };
         write_chunk(&mut stream, chunk).await
     }
@@ -166,7 +171,7 @@ impl Fleet {
         if !self.is_release_file_of_site(site, &request.blob).await {
             return write_chunk(&mut stream, Err(FetchError::NotAssigned)).await;
         }
-        let Ok(_turn) = timeout(TURN_TIMEOUT, self.releases.chunks_in_flight.acquire()).await else {
+        let Ok(_turn) = timeout(CHUNK_QUEUE_TIMEOUT, self.releases.chunks_in_flight.acquire()).await else {
             return write_chunk(&mut stream, Ok(None)).await;
         };
         let chunk = self.read_or_fetch(request).await;

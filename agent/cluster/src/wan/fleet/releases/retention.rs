@@ -1,4 +1,5 @@
-//! A hub server deletes the release files that no revision of interest lists. It sleeps while all files are in use.
+//! A hub server's task that deletes unused release files. A file is in use if it belongs to the stable revision, the
+//! newest revision, or the source or target revision of the latest rollout. The task sleeps while all files are in use.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,17 +13,17 @@ use tokio::time::{sleep, sleep_until};
 
 use crate::wan::fleet::Fleet;
 
-/// The delay that combines the changes of an apply into one sweep.
+/// The delay before each sweep, so that one sweep covers all changes of a `lictor fleet apply`.
 const SWEEP_DELAY: Duration = Duration::from_secs(60);
 
 impl Fleet {
-    /// Restarts the grace period of a file that an apply needs.
-    pub fn renew_release_file(&self, digest: &Digest) {
+    /// Restarts the grace period of a file that `lictor fleet apply` needs.
+    pub fn restart_release_file_grace_period(&self, digest: &Digest) {
         self.releases.retention.lock().renew(digest, self.env.now());
     }
 
     pub(super) async fn expire_release_files(&self) {
-        let mut files = self.deps.release_files.watch_use();
+        let mut files = self.deps.release_files.watch_may_contain_files();
         if files.wait_for(|is_used| *is_used).await.is_err() {
             return;
         }
@@ -48,9 +49,10 @@ impl Fleet {
         }
     }
 
-    /// `None` at a site, and if the files or revisions cannot be read.
+    /// Returns the digests of the stored release files that are not in use. Returns `None` at a site, or if the files
+    /// or revisions cannot be read.
     async fn unused_release_files(&self) -> Option<BTreeSet<Digest>> {
-        if self.release_hub().is_some() {
+        if self.hub_assigning_releases().is_some() {
             return None;
         }
         let stored = self.deps.release_files.digests().await.ok()?;

@@ -1,4 +1,4 @@
-//! Carries the values of checks from a site to its hub. The rules are in [`agent_core::fleet::values`].
+//! Sends the values reported by a site's checks to the site's hub. The rules are in [`agent_core::fleet::values`].
 //!
 //! ```text
 //! send.rs          at the site: the leader queues the values of the nodes, and sends them in batches

@@ -30,16 +30,18 @@ use crate::wan::fleet::quota::{throttle, with_transfer_timeout};
 use crate::wan::fleet::siblings::send_sibling_request;
 use crate::wan::links::ServerName;
 
-/// The number of values that count as one request against a site's rate limit, which allows 1,000 values per second.
+/// The number of values that count as one request against a site's rate limit. A site can therefore send 1,000 values
+/// per second.
 const VALUES_COUNTED_AS_ONE_REQUEST: usize = 20;
 
-/// The size limit of a message between hub servers, which is more than one site's memory allowance.
-const SHARED_BYTES_MAX: usize = 4 << 20;
+/// The size limit of a message between hub servers, in bytes. The limit exceeds the memory allowance for one site's
+/// values.
+const SIBLING_MESSAGE_BYTES_MAX: usize = 4 << 20;
 
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The number of sites after which a pass over all sites lets other tasks run.
-const SITES_PER_SLICE: usize = 32;
+/// How many sites a loop over all sites visits before it yields to other tasks.
+const SITES_BETWEEN_YIELDS: usize = 32;
 
 #[derive(Default)]
 struct ValueTable {
@@ -51,28 +53,28 @@ struct ValueTable {
 #[derive(Default)]
 pub(in crate::wan::fleet) struct ReceivedValues {
     table: Mutex<ValueTable>,
-    /// Signals that a site has values, which will expire.
+    /// Signals that values have been stored, and will have to be expired later.
     stored: Notify,
-    /// The values that this server has received directly from sites, until they have been forwarded.
+    /// The values that this server has received directly from sites and has not forwarded yet.
     pub(super) unwritten: Mutex<WriteQueue>,
     /// Signals that `unwritten` may have samples to send.
     pub(super) queued: Notify,
     next_sibling_id: AtomicU64,
 }
 
-/// The start of a message between hub servers: a site, and the time of its oldest sample in the sender's remote write
-/// queue.
-type SharedHead = (ServerName, Option<UnixMs>);
+/// The header of a message between hub servers: a site's name, and the time of that site's oldest sample in the
+/// sender's remote write queue.
+type SiblingMessageHead = (ServerName, Option<UnixMs>);
 
-/// Makes remote write wait for the older samples of another hub server, until it is dropped.
-struct SiblingProgress<'a> {
+/// A guard that makes remote write wait for another hub server's older samples. Dropping the guard ends the wait.
+struct SiblingProgressGuard<'a> {
     values: &'a ReceivedValues,
     id: u64,
 }
 
-impl<'a> SiblingProgress<'a> {
+impl<'a> SiblingProgressGuard<'a> {
     fn new(values: &'a ReceivedValues) -> Self {
-        SiblingProgress { values, id: values.next_sibling_id.fetch_add(1, Ordering::Relaxed) }
+        SiblingProgressGuard { values, id: values.next_sibling_id.fetch_add(1, Ordering::Relaxed) }
     }
 
     fn set(&self, site: &str, oldest_unwritten_ms: Option<UnixMs>) {
@@ -81,7 +83,7 @@ impl<'a> SiblingProgress<'a> {
     }
 }
 
-impl Drop for SiblingProgress<'_> {
+impl Drop for SiblingProgressGuard<'_> {
     fn drop(&mut self) {
         self.values.unwritten.lock().remove_sibling(self.id);
         self.values.queued.notify_one();
@@ -89,7 +91,7 @@ impl Drop for SiblingProgress<'_> {
 }
 
 impl ReceivedValues {
-    /// Tells the other hub servers about a site's new values, and how far this server has forwarded them.
+    /// Notifies the other hub servers of a site's new values, and of this server's progress in forwarding them.
     pub(super) fn announce(&self, site: &ServerName) {
         let is_open =
             |subscription: &Weak<Subscription>| subscription.upgrade().inspect(|open| open.add(site)).is_some();
@@ -110,7 +112,7 @@ impl ReceivedValues {
     /// Visits every site that has values. Holds the lock for one site at a time, and yields in between.
     async fn for_each_site(&self, mut visit: impl FnMut(&ServerName, &mut BTreeMap<ServerName, RecentValues>)) {
         let names: Vec<ServerName> = self.table.lock().sites.keys().cloned().collect();
-        for slice in names.chunks(SITES_PER_SLICE) {
+        for slice in names.chunks(SITES_BETWEEN_YIELDS) {
             slice.iter().for_each(|name| visit(name, &mut self.table.lock().sites));
             yield_now().await;
         }
@@ -143,7 +145,8 @@ impl Fleet {
             let length = tokio::io::AsyncReadExt::read_u32(&mut stream).await? as usize;
             let reserved = self.buffers.reserve(length).filter(|_| length <= BATCH_BYTES_MAX);
             let reserved = reserved.ok_or_else(|| io::Error::other("there is no room for the batch of values"))?;
-            // Ages count from the time of sending. On a slow uplink, the start of a message is closer to it than the end.
+            // Read the clock before reading the message, because the ages of values are relative to the time of
+            // sending. On a slow uplink, the end of a message arrives much later than its start.
             let started_ms = self.env.clock.wall_ms();
             let message = with_transfer_timeout(length, read_exactly(&mut stream, length)).await?;
             let decoded = decode_batch(&message, &mut decoder);
@@ -173,11 +176,12 @@ impl Fleet {
         let record = self.site(site).ok_or(io::ErrorKind::PermissionDenied)?;
         let unacknowledged = batch.split_off_after(acknowledged_sequence);
         let new = self.values.update(site, now_ms, |values| {
-            // The repeated values are not forwarded again, because the receiver would reject them as out of order.
+            // `batch` holds the values that the site has sent before. Store them but do not forward them again, because
+            // the remote write receiver would reject them as out of order.
             values.record(values_instance, batch, head.pause_s, now_ms);
             values.record(values_instance, unacknowledged, head.pause_s, now_ms)
         });
-        // Only this server forwards the values, so the receiver gets each of them once.
+        // Only this server forwards these values, so the remote write receiver gets each value once.
         if self.settings.remote_write.is_some() {
             self.values.unwritten.lock().push(site, &record.labels, &new);
             self.values.queued.notify_one();
@@ -186,7 +190,8 @@ impl Fleet {
         Ok(())
     }
 
-    /// Sends another hub server all values that this server has, and then the new values of its own sites.
+    /// Sends another hub server all values that this server has, and then the new values of the sites connected to this
+    /// server.
     pub(in crate::wan::fleet) async fn share_values(&self, stream: &mut Box<dyn Stream>) -> io::Result<()> {
         let (subscription, mut sent_ms) = (Arc::<Subscription>::default(), BTreeMap::<ServerName, UnixMs>::new());
         {
@@ -200,7 +205,7 @@ impl Fleet {
             let known_ms = sent_ms.get(&site).copied().unwrap_or_default();
             let update = self.values.table.lock().sites.get(&site).map(|values| values.since(known_ms));
             let update = update.unwrap_or_default();
-            let head: SharedHead = (Arc::clone(&site), self.values.unwritten.lock().oldest_unwritten_ms(&site));
+            let head: SiblingMessageHead = (Arc::clone(&site), self.values.unwritten.lock().oldest_unwritten_ms(&site));
             let payload = postcard::to_allocvec(&update).map_err(io::Error::other)?;
             write(stream, &head, &payload).await?;
             sent_ms.insert(site, update.newest_ms());
@@ -212,11 +217,11 @@ impl Fleet {
     pub(in crate::wan::fleet) async fn receive_sibling_values(&self, sibling: &Uplink) -> io::Result<()> {
         self.wait_until_hub().await;
         let mut stream = send_sibling_request(sibling, SiblingRequest::Values).await?;
-        let progress = SiblingProgress::new(&self.values);
+        let progress = SiblingProgressGuard::new(&self.values);
         loop {
-            let message = read_up_to(&mut stream, SHARED_BYTES_MAX).await?;
+            let message = read_up_to(&mut stream, SIBLING_MESSAGE_BYTES_MAX).await?;
             let ((site, oldest_unwritten_ms), payload) =
-                split_message::<SharedHead>(&message).map_err(io::Error::other)?;
+                split_message::<SiblingMessageHead>(&message).map_err(io::Error::other)?;
             progress.set(&site, oldest_unwritten_ms);
             let update = postcard::from_bytes(&payload).map_err(io::Error::other)?;
             let now_ms = self.env.clock.wall_ms();

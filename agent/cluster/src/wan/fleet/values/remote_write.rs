@@ -17,7 +17,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::wan::fleet::Fleet;
 
-/// The time in which the values of several sites are combined into one request.
+/// How long to wait after new values arrive, so that the values of several sites can be combined into one request.
 const GATHER_DELAY: Duration = Duration::from_secs(1);
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -62,7 +62,7 @@ enum AttemptError {
 struct Reply {
     status: StatusCode,
     retry_after: Option<Duration>,
-    /// The start of the explanation of a rejected sample, without credentials.
+    /// The start of the receiver's explanation for rejecting a sample, with credentials removed.
     explanation: String,
 }
 
@@ -101,7 +101,7 @@ fn protocol_headers() -> HeaderMap {
 }
 
 impl Fleet {
-    /// The numbers of samples of remote write; `None` if it is not configured.
+    /// The sample counters of remote write; `None` if remote write is not configured.
     pub fn remote_write_counts(&self) -> Option<WriteCounts> {
         self.settings.remote_write.as_ref().map(|_| self.values.unwritten.lock().counts())
     }

@@ -1,4 +1,5 @@
-//! The site's side: its leader queues the values of the nodes, and sends them to the hub that selected them.
+//! The sending side, at a site. The site's leader queues the values of the nodes, and sends them to the hub that
+//! selected those values for collection.
 
 use std::convert::Infallible;
 use std::io::{self, Write};
@@ -29,17 +30,17 @@ const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::fr
 const RESPONSE_BYTES_MAX: usize = 256;
 
 /// The size below which a batch is not worth the memory and time of a compressor.
-const COMPRESSED_BYTES_MIN: usize = 128;
+const COMPRESSION_THRESHOLD_BYTES: usize = 128;
 
 #[derive(Default)]
 struct Queue {
-    /// The hub that selected the queued values.
+    /// The hub that selected the queued values for collection.
     hub: String,
     backlog: Backlog,
     pacer: Pacer,
 }
 
-/// The values that this server has received as a site's leader. They outlast the connection to the hub.
+/// The values that this server has received as a site's leader. They are kept when the connection to the hub is lost.
 #[derive(Default)]
 pub(in crate::wan::fleet) struct Outbox {
     queue: Mutex<Queue>,
@@ -53,7 +54,7 @@ impl Outbox {
     }
 
     /// Queues the latest values again for a hub that has lost them.
-    fn repeat_delivered(&self, hub: &str) {
+    fn requeue_delivered_values(&self, hub: &str) {
         let mut queue = self.queue.lock();
         if queue.hub == hub && queue.backlog.has_delivered() {
             queue.backlog.requeue_delivered();
@@ -102,7 +103,8 @@ impl Fleet {
     /// Sends values to a hub for as long as the connection lasts. Opens no stream until there are values.
     pub(in crate::wan::fleet) async fn send_values(&self, hub: &str, uplink: &Uplink) -> Infallible {
         let (mut open, mut backoff) = (None, RETRY_BACKOFF);
-        // The hub may have restarted. Its response to a new stream says whether it needs the latest values again.
+        // Open a stream at once if values were delivered before, because the hub may have restarted. The hub's response
+        // says whether it needs the latest values again.
         let mut must_open = self.outbox.has_delivered_to(hub);
         loop {
             let result = if must_open {
@@ -153,11 +155,11 @@ impl Fleet {
             Ok((read_up_to(&mut stream, RESPONSE_BYTES_MAX).await?, stream))
         };
         let (response, stream) = with_transfer_timeout(0, exchange).await?;
-        // The response to a ping is encoded as zero bytes, so the whole message is the trailer.
+        // The response to a ping has an empty encoding, so the whole message is the trailer.
         let ValueStreamAccepted { has_no_values } =
             trailer::decode(&response).map_err(io::Error::other)?.ok_or(SendError::Unsupported)?;
         if has_no_values {
-            self.outbox.repeat_delivered(hub);
+            self.outbox.requeue_delivered_values(hub);
         }
         Ok(ValueStream { stream, encoder: BatchEncoder::default() })
     }
@@ -180,7 +182,7 @@ impl Fleet {
                 return Ok(open);
             }
             if let Some(until) = queue.pacer.exhausted_until() {
-                queue.backlog.keep_newest_until(until);
+                queue.backlog.drop_superseded_values(until);
             }
             queue.backlog.batch(now)
         };
@@ -197,9 +199,10 @@ impl Fleet {
     }
 }
 
-/// Returns whether compression has made a batch smaller, and the smaller form.
+/// Compresses a batch if it has at least `COMPRESSION_THRESHOLD_BYTES` and compression makes it smaller. Returns
+/// whether the batch was compressed, and the resulting bytes.
 fn compress_if_smaller(plain: Vec<u8>) -> io::Result<(bool, Vec<u8>)> {
-    if plain.len() < COMPRESSED_BYTES_MIN {
+    if plain.len() < COMPRESSION_THRESHOLD_BYTES {
         return Ok((false, plain));
     }
     let mut encoder = DeflateEncoder::new(Vec::new(), Compression::default());

@@ -13,7 +13,8 @@ struct Hub {
     sites: Vec<SiteState>,
 }
 
-/// A report with one problem for each name: a failed node for `node:NAME`, and otherwise a check of that service.
+/// Returns a report with one problem for each name. For a name of the form `node:NAME`, the problem is a failed node.
+/// For any other name, the problem is a failing check of the service with that name.
 fn report(applied: u64, names: &[&str]) -> Report {
     let problem = |name: &&str| {
         let (kind, node, service) = match name.strip_prefix("node:") {
@@ -27,7 +28,7 @@ fn report(applied: u64, names: &[&str]) -> Report {
 }
 
 impl Hub {
-    /// A hub that still has a server of version 0.7.
+    /// Returns a hub in which a server still runs version 0.7.
     fn half_upgraded(sites: usize) -> Hub {
         let world = NotifierHarness::hub_harness_with_sites(sites);
         Hub { world, sites: site_states(sites, |_| SiteCondition::Healthy) }
@@ -59,7 +60,7 @@ impl Hub {
         self.receive(sites, report(0, names));
     }
 
-    /// Elects a leader, to which the sites connect one by one.
+    /// Elects a new leader, and then reconnects the sites to it in stages.
     fn elect_leader(&mut self) {
         let world = &mut self.world;
         world.notifier = Notifier::new(NOTIFIER_NAME, "hub", &world.settings, world.trial.index << 32);
@@ -152,7 +153,7 @@ fn a_site_with_constantly_changing_failures_triggers_few_messages() {
 }
 
 #[test]
-fn many_sites_with_different_causes_share_one_alert() {
+fn failures_with_different_causes_are_merged_into_one_alert_if_many_sites_fail() {
     let mut hub = Hub::new(200);
     (0..200).for_each(|site| hub.fail(site..site + 1, &[&format!("service-{site}")]));
     let titles = hub.titles_after(3600);
@@ -175,7 +176,7 @@ fn an_upgrade_from_0_7_raises_alerts_only_for_unreported_failures() {
 }
 
 #[test]
-fn the_alert_about_a_failing_stable_revision_stays_open_until_an_undo() {
+fn an_alert_for_a_failing_revision_stays_open_until_the_completed_rollout_is_undone() {
     let mut hub = Hub::new(5);
     hub.world.settings.sources.unhealthy_sites = false;
     hub.world.notifier.configure(&hub.world.settings);

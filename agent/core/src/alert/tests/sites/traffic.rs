@@ -5,7 +5,7 @@ use crate::level::{SAFE_ROLLOUTS, raise_level_command};
 
 const BUDGET_BYTES: u64 = 50_000_000;
 
-/// Returns a hub whose sites have used these numbers of bytes this month.
+/// Returns a hub with one site for each entry in `used`. Each entry is that site's traffic this month, in bytes.
 fn hub_with_traffic(used: &[u64]) -> NotifierHarness {
     let mut world = NotifierHarness::hub_harness_with_sites(used.len());
     let upgrade = raise_level_command(&world.trial.state, SAFE_ROLLOUTS);
@@ -23,7 +23,7 @@ fn hub_with_traffic(used: &[u64]) -> NotifierHarness {
 }
 
 #[test]
-fn a_site_over_its_traffic_budget_has_an_alert_until_the_month_ends() {
+fn a_traffic_budget_alert_stays_open_until_the_month_ends() {
     let mut world = hub_with_traffic(&[BUDGET_BYTES, BUDGET_BYTES + 1]);
     assert_eq!(world.new_titles(), ["CRITICAL: site s1 is over its monthly traffic budget of 50.0 MB"]);
     world.wait(24 * 3600);
@@ -33,7 +33,7 @@ fn a_site_over_its_traffic_budget_has_an_alert_until_the_month_ends() {
 }
 
 #[test]
-fn many_sites_over_their_traffic_budget_share_an_alert() {
+fn traffic_budget_alerts_are_merged_if_many_sites_exceed_the_budget() {
     let titles = hub_with_traffic(&[2 * BUDGET_BYTES; 500]).new_titles();
     assert_eq!(titles.len(), 21);
     assert!(titles.contains(&"CRITICAL: more than 20 sites are over their monthly traffic budget of 50.0 MB".into()));

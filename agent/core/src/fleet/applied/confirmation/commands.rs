@@ -17,7 +17,7 @@ use crate::state::bundle::BundleOp;
 use crate::state::tables::{Collection, DocumentOp};
 use crate::state::{Command, State};
 
-/// The bundle that a revert restores, as its difference from the bundle that it would replace.
+/// The bundle that a revert restores. It is stored as a list of changes to the bundle that is being reverted.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Fallback {
@@ -28,8 +28,8 @@ struct Fallback {
     /// Whether the hub has undone the revision.
     #[serde(default)]
     is_undone: bool,
-    /// The last confirmed bundle, if this one is unconfirmed too. A site tries its previous bundle first, because an
-    /// older one may lack the file that repairs the uplink.
+    /// The last confirmed bundle, if this fallback is itself unconfirmed. A site reverts to its previous bundle before
+    /// it tries the confirmed bundle, because the older, confirmed bundle may lack the file that repairs the uplink.
     #[serde(default)]
     next: Option<Box<Fallback>>,
 }
@@ -51,7 +51,8 @@ impl Fallback {
         };
         let applied_hub = state.applied_bundle_record().map_or_else(|| offer.hub.to_owned(), |record| record.hub);
         let previous = between(offer.bundle, applied_hub, applied);
-        // While the site tries its last resort, the stored fallback is a bundle that it has reverted, not a confirmed one.
+        // Ignore the stored fallback while the site runs an undone revision as a last resort. In that case, the stored
+        // fallback is the bundle that the site has reverted, not a confirmed bundle.
         let is_trying_last_resort = previous.is_undone && state.bundle_confirmation().revert.is_some();
         let Some(stored) = Fallback::load(state).filter(|_| !is_trying_last_resort) else { return Some(previous) };
         let (hub, confirmed) = stored.restore_confirmed(applied.clone());
@@ -69,7 +70,8 @@ impl Fallback {
         }
     }
 
-    /// Loads the fallback of an unconfirmed bundle. The document alone may be a leftover of a leader of version 0.7.
+    /// Loads the fallback if the applied bundle is unconfirmed. The fallback document is not trusted without that
+    /// check, because a leader of version 0.7 may have left an outdated document behind.
     fn load(state: &State) -> Option<Fallback> {
         state.bundle_confirmation().unconfirmed?;
         serde_json::from_str(&state.document(Collection::Applied, FALLBACK_ID).value?.text).ok()
@@ -88,8 +90,9 @@ impl Fallback {
 }
 
 impl Attempt {
-    /// Adapts the timeout to the bundle that a revert would restore. Once a revert has repaired the uplink, there is no
-    /// reason to wait for hours again.
+    /// Selects the long last-resort timeout if `fallback` is a revision that the hub has undone. However, if reverting
+    /// the attempted bundle has repaired the uplink before, the normal timeout applies, because there is no reason to
+    /// wait for hours a second time.
     fn with_fallback(self, fallback: &Fallback) -> Attempt {
         Attempt { timeout: Timeout { is_last_resort: fallback.is_undone && self.faults == 0, ..self.timeout }, ..self }
     }
@@ -104,8 +107,8 @@ pub(in crate::fleet::applied) fn fallback_blobs(state: &State) -> impl Iterator<
         .filter_map(|(_, _, content)| Some(content?.digest))
 }
 
-/// Returns the command that applies `ops` and replaces the confirmation, unless the bundle or the confirmation has
-/// changed since `state`.
+/// Returns the command that applies `ops` and replaces the confirmation. The command has no effect if the applied
+/// bundle or the confirmation has changed since `state` was read.
 fn command_with_confirmation(state: &State, mut ops: Vec<BundleOp>, confirmation: &Confirmation) -> Option<Command> {
     let (collection, id) = (Collection::Applied, CONFIRMATION_ID.to_owned());
     let index = state.document(collection, &id).value.map_or(0, |stored| stored.modify_index);
@@ -115,16 +118,18 @@ fn command_with_confirmation(state: &State, mut ops: Vec<BundleOp>, confirmation
     guarded_bundle_command(state, ops)
 }
 
-/// The command that records whether the hub still offers the reverted bundle. `None` if that has not changed.
-pub fn track_offer_command(state: &State, offer: OfferedBundle<'_>) -> Option<Command> {
+/// Returns the command that records whether the hub still offers the reverted bundle. Returns `None` if the record is
+/// already up to date.
+pub fn record_offer_status_command(state: &State, offer: OfferedBundle<'_>) -> Option<Command> {
     let mut confirmation = state.bundle_confirmation();
     let is_withdrawn = confirmation.revert_of(offer).is_none();
     confirmation.revert.as_mut().filter(|revert| revert.is_withdrawn != is_withdrawn)?.is_withdrawn = is_withdrawn;
     command_with_confirmation(state, Vec::new(), &confirmation)
 }
 
-/// The command that applies a validated offer whose blobs are stored. `None` if the state already matches, or if the
-/// site holds the bundle back. Set `trusts_open_connection` if the site cannot open a second connection to the hub.
+/// Returns the command that applies an offered bundle. The bundle must be validated, and its blobs must be stored.
+/// Returns `None` if the state already matches, or if the site has reverted the bundle and still refuses to apply it.
+/// Set `trusts_open_connection` if the site cannot open a second connection to the hub.
 ///
 /// # Errors
 /// The content of an item is missing or invalid.
@@ -137,7 +142,7 @@ pub fn apply_offer_command(
     let OfferedBundle { hub, bundle, terms } = offer;
     let (current, applied) = (state.bundle_confirmation(), state.applied_bundle());
     let earlier = current.revert_of(offer);
-    if earlier.is_some_and(Revert::is_holding) {
+    if earlier.is_some_and(Revert::blocks_bundle) {
         return Ok(None);
     }
     let mut ops = bundle_ops(state, hub, bundle, allowed)?;
@@ -147,7 +152,8 @@ pub fn apply_offer_command(
     let attempt = Attempt {
         rollout: terms.rollout,
         timeout: Timeout { seconds: terms.timeout_seconds, is_last_resort: false },
-        // An unconfirmed bundle may be the reason why new connections fail.
+        // If the applied bundle is unconfirmed, keep the `trusts_open_connection` of its attempt, because that bundle
+        // may itself be the reason why new connections fail.
         trusts_open_connection: current.unconfirmed.map_or(trusts_open_connection, |last| last.trusts_open_connection),
         ..Attempt::default()
     };
@@ -164,13 +170,13 @@ pub fn apply_offer_command(
     Ok(command_with_confirmation(state, ops, &Confirmation { items, unconfirmed, revert: None }))
 }
 
-/// Why a site cannot return to the last confirmed bundle.
+/// Why a site cannot revert to its fallback bundle.
 #[derive(Debug, thiserror::Error)]
 pub enum RevertError {
     /// A leader of version 0.7 has deleted the content.
     #[error("the content of the previous revision is no longer stored")]
     MissingContent,
-    /// The site's configuration has changed, and this is the reason why it rejects the bundle now.
+    /// The site's configuration has changed and rejects the bundle. The string is the reason for the rejection.
     #[error("the site's configuration no longer permits the previous revision: {0}")]
     NotPermitted(String),
     /// The content of an item is invalid.
@@ -181,8 +187,12 @@ pub enum RevertError {
 /// The command that records the outcome of a [`super::Watch`].
 ///
 /// # Errors
-/// The outcome is a revert, and the site cannot return to the last confirmed bundle.
-pub fn conclude_command(state: &State, outcome: &Outcome, limits: &SiteLimits) -> Result<Option<Command>, RevertError> {
+/// The outcome is a revert, and the site cannot restore its fallback bundle.
+pub fn record_outcome_command(
+    state: &State,
+    outcome: &Outcome,
+    limits: &SiteLimits,
+) -> Result<Option<Command>, RevertError> {
     let mut confirmation = state.bundle_confirmation();
     let release = |revert| Revert { stage: RevertStage::Released, ..revert };
     match outcome {
@@ -206,7 +216,8 @@ fn revert_command(
     let attempt = Attempt { timeout: Timeout { is_last_resort: false, ..attempt.timeout }, ..attempt };
     let (applied, next, is_undone) = (state.applied_bundle(), fallback.next.take(), fallback.is_undone);
     let (hub, bundle) = fallback.restore(applied.clone());
-    // The site keeps an undone revision only if that repairs the uplink.
+    // When reverting to an undone revision, make the bundle that is being reverted the next fallback. The site keeps
+    // the undone revision only if that revision repairs the uplink.
     let next = is_undone.then(|| Fallback::between(&bundle, record.hub.clone(), &applied)).or(next.map(|next| *next));
     if !bundle.items.values().all(|content| state.has_blob(content)) {
         return Err(RevertError::MissingContent);
@@ -221,12 +232,14 @@ fn revert_command(
         stage: RevertStage::Recovering,
         is_withdrawn: false,
     };
-    // The second step of a revert keeps the record of the first, which names the bundle that the hub offers.
+    // If the site reverts twice in a row, keep the record of the first revert, because that record names the bundle
+    // that the hub offers.
     let revert = current.revert.or(Some(if is_fault { revert.blamed() } else { revert }));
     let mut ops = bundle_ops(state, &hub, &bundle, &limits.permissions)?;
     ops.extend(next.as_ref().map(|next| put_record_op(FALLBACK_ID, next)));
     let (items, unconfirmed) = (BundleVersion::of(&bundle).items.hex(), next.map(|next| attempt.with_fallback(&next)));
-    // A site that returns from its last resort runs the reverted bundle again.
+    // Drop the record if it names the bundle that is being restored. This happens when a site leaves an undone revision
+    // and runs the reverted bundle again.
     let revert = revert.filter(|revert| revert.items != items);
     Ok(command_with_confirmation(state, ops, &Confirmation { items, unconfirmed, revert }))
 }

@@ -1,4 +1,5 @@
-//! Reverts a bundle that cuts the site's uplink or crashes one of its agents, without help from the hub.
+//! Lets a site revert a bundle without help from the hub, if the bundle cuts the site's uplink or crashes one of the
+//! site's agents.
 //!
 //! ```text
 //! commands.rs  the Raft commands that apply an offered bundle, and that confirm or revert it
@@ -6,16 +7,17 @@
 //! node.rs      one node's own protection, for failures that the leader cannot repair
 //! ```
 //!
-//! The write that applies a bundle also marks it as unconfirmed, and stores the previous bundle as the *fallback*.
-//! A new connection to the hub confirms the bundle. Otherwise the leader applies the fallback, and records a [`Revert`]
-//! that holds the bundle back until the next attempt.
+//! The write that applies a bundle also marks it as unconfirmed, and stores the previous bundle as the *fallback*. A
+//! successful new connection to the hub confirms the bundle. If the bundle is not confirmed, the leader applies the
+//! fallback and records a [`Revert`], which blocks the bundle until the next attempt.
 //!
-//! A revision that the hub has undone is only a last resort, because it is known to be bad. The site tries it after hours
-//! without its hub, since the undo may have cut the uplink, and leaves it again unless it repairs the uplink.
+//! A site reverts to a revision that the hub has undone only as a *last resort*, because that revision is known to be
+//! bad. The undo itself may have cut the uplink, so the site does try the undone revision after hours without contact
+//! with its hub. The site keeps that revision only if the uplink then recovers.
 //!
 //! The [`Confirmation`] has its own document, because a change of the applied bundle's record makes nodes run their
-//! checks again. It needs no feature level: it names the bundle that it describes, and is void once a leader of version
-//! 0.7 has applied another one.
+//! checks again. The document needs no feature level, because it names the bundle that it describes. If a leader of
+//! version 0.7 applies another bundle, the document does not match that bundle and is ignored.
 
 mod commands;
 mod node;
@@ -28,7 +30,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 pub(super) use commands::fallback_blobs;
-pub use commands::{RevertError, apply_offer_command, conclude_command, track_offer_command};
+pub use commands::{RevertError, apply_offer_command, record_offer_status_command, record_outcome_command};
 pub use node::NodeGuard;
 pub use watch::{Outcome, Reachability, Step, Watch};
 
@@ -46,36 +48,38 @@ const FALLBACK_ID: &str = "fallback";
 /// This module's documents in [`Collection::Applied`].
 pub(super) const DOCUMENT_IDS: [&str; 2] = [CONFIRMATION_ID, FALLBACK_ID];
 
-/// The timeout if the hub names none, and the limits on the hub's timeout. A rollout may allow a day for a download, but
-/// a site must not stay cut off for that long.
+/// The confirmation timeout to use if the hub specifies none. A timeout from the hub is clamped between `TIMEOUT_MIN`
+/// and `TIMEOUT_MAX`, because a rollout may allow a day for a download, but a site must not stay disconnected for that
+/// long.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10 * 60);
 const TIMEOUT_MIN: Duration = Duration::from_secs(10);
 const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 
-/// How long an outage must last before a site or a node tries a revision that the hub has undone. A restart begins this
-/// time again, so it must be shorter than a working day.
+/// How long an outage must last before a site or a node tries a revision that the hub has undone. The delay must be
+/// shorter than a working day, because a restart resets the timer.
 const LAST_RESORT_DELAY: Duration = Duration::from_secs(4 * 3600);
 
-/// The longest wait for nodes to run their commands. A node may never settle, for example if a TTL check is not updated.
+/// The longest wait for nodes to settle, that is, to run the commands of a bundle. A node may never settle, for example
+/// if a TTL check is not updated.
 const SETTLE_TIME_MAX: Duration = Duration::from_secs(10 * 60);
 
-/// The longest wait for the late effects of commands.
+/// The longest wait for delayed effects after the commands of a bundle have run.
 const LATE_EFFECTS_WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// The longest interval between two connection tests.
-const TEST_INTERVAL_MAX: Duration = Duration::from_secs(30);
+const CONNECTION_TEST_INTERVAL_MAX: Duration = Duration::from_secs(30);
 
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(4 * 3600);
 
 /// The number of failures that a bundle must cause before the site gives up on it.
 const FAULTS_MAX: u32 = 3;
 
-/// The number of reverts after which even an unrelated outage delays the next attempt. A bundle whose damage is slow to
-/// heal looks like an unrelated outage.
-const PROMPT_RETRIES_MAX: u32 = 2;
+/// After this many reverts, the next attempt is delayed even if the outage seems unrelated to the bundle. An outage
+/// that a bad bundle caused can look unrelated if the uplink recovers slowly after the revert.
+const IMMEDIATE_RETRIES_MAX: u32 = 2;
 
-/// How long a new bundle may leave a site without its hub, or a node without its servers. All other times derive from
-/// this timeout.
+/// How long a site may be disconnected from its hub, or a node from its servers, after a new bundle is applied. The
+/// other delays and intervals are derived from this timeout.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Timeout {
@@ -86,7 +90,7 @@ pub struct Timeout {
 }
 
 impl Timeout {
-    /// The timeout itself.
+    /// Returns the timeout, clamped to the allowed range, or the default if none is set.
     pub fn duration(self) -> Duration {
         match self.seconds {
             0 => TIMEOUT_DEFAULT,
@@ -95,17 +99,18 @@ impl Timeout {
     }
 
     /// How long an outage must last before the bundle is reverted.
-    fn outage_limit(self) -> Duration {
+    fn outage_before_revert(self) -> Duration {
         if self.is_last_resort { LAST_RESORT_DELAY } else { self.duration() }
     }
 
-    /// How long after the commands have run a working connection still proves nothing.
+    /// How long to wait after the bundle's commands have run, before a working connection counts as evidence that the
+    /// bundle is harmless.
     fn late_effects_wait(self) -> Duration {
         (self.duration() / 2).min(LATE_EFFECTS_WAIT_MAX)
     }
 
-    fn test_interval(self) -> Duration {
-        (self.duration() / 10).min(TEST_INTERVAL_MAX)
+    fn connection_test_interval(self) -> Duration {
+        (self.duration() / 10).min(CONNECTION_TEST_INTERVAL_MAX)
     }
 
     /// The delay before the next attempt. It grows fourfold with each failure.
@@ -115,23 +120,23 @@ impl Timeout {
     }
 }
 
-/// Tracks since when the commands of a bundle have run.
+/// Tracks when the commands of a bundle finished running.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Settling {
+struct SettleTracker {
     started: Instant,
     settled_since: Option<Instant>,
 }
 
-impl Settling {
-    fn new(now: Instant) -> Settling {
-        Settling { started: now, settled_since: None }
+impl SettleTracker {
+    fn new(now: Instant) -> SettleTracker {
+        SettleTracker { started: now, settled_since: None }
     }
 
     fn observe(&mut self, now: Instant, is_settled: bool) {
         self.settled_since = is_settled.then(|| self.settled_since.unwrap_or(now));
     }
 
-    /// When the commands had run, or when the wait for them ends.
+    /// Returns when the commands finished running, or the deadline for waiting if they have not finished by then.
     fn end(&self) -> Instant {
         let latest = self.started + SETTLE_TIME_MAX;
         self.settled_since.map_or(latest, |since| since.min(latest))
@@ -156,16 +161,16 @@ pub struct Attempt {
     /// See [`Terms::rollout`].
     rollout: u64,
     pub(super) timeout: Timeout,
-    /// Whether a response on the open connection confirms the bundle. It does only if the site could not open a second
-    /// connection even before it applied the bundle.
+    /// Whether a response on the existing connection is enough to confirm the bundle. This is true only if the site was
+    /// already unable to open a second connection before it applied the bundle.
     trusts_open_connection: bool,
     /// How often the site has reverted this bundle.
     reverts: u32,
-    /// How many of those reverts repaired a failure.
+    /// How many of the reverts repaired a failure, which indicates that the bundle caused the failure.
     faults: u32,
 }
 
-/// What a site will do about a bundle that it has reverted.
+/// The next step for a bundle that the site has reverted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum RevertStage {
@@ -179,7 +184,8 @@ enum RevertStage {
     Abandoned,
 }
 
-/// A bundle that the site has reverted. The record stays until the site applies other items.
+/// The record of a bundle that the site has reverted. The record is kept until the site applies a bundle with different
+/// items.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Revert {
@@ -193,19 +199,20 @@ pub struct Revert {
     items: String,
     attempt: Attempt,
     stage: RevertStage,
-    /// Whether the hub's latest offer was another bundle. A closed maintenance window also has this effect.
+    /// Whether the hub's latest offer differs from the reverted bundle. This flag is also set while the maintenance
+    /// window is closed.
     is_withdrawn: bool,
 }
 
 impl Revert {
     /// Whether the site refuses to apply the bundle now.
-    pub fn is_holding(&self) -> bool {
+    pub fn blocks_bundle(&self) -> bool {
         matches!(self.stage, RevertStage::Recovering | RevertStage::Waiting | RevertStage::Abandoned)
     }
 
-    /// Whether the revert keeps the site from the hub's target.
+    /// Whether the hub still offers the bundle and the site refuses to apply it.
     pub fn is_current(&self) -> bool {
-        self.is_holding() && !self.is_withdrawn
+        self.blocks_bundle() && !self.is_withdrawn
     }
 
     /// Whether the site has given up on the bundle.
@@ -220,9 +227,9 @@ impl Revert {
         Revert { stage, ..self }
     }
 
-    /// Records that the outage has outlasted the revert.
+    /// Records that the outage continued after the revert, so the bundle is probably not the cause.
     fn acquitted(self) -> Revert {
-        let is_prompt = self.attempt.reverts <= PROMPT_RETRIES_MAX;
+        let is_prompt = self.attempt.reverts <= IMMEDIATE_RETRIES_MAX;
         Revert { stage: if is_prompt { RevertStage::Released } else { RevertStage::Waiting }, ..self }
     }
 }
@@ -233,17 +240,19 @@ impl Revert {
 pub struct Confirmation {
     /// The digest of the applied bundle's list of items.
     items: String,
-    /// The current attempt, until the bundle is confirmed.
+    /// The current attempt to run the applied bundle; `None` once the bundle is confirmed.
     pub unconfirmed: Option<Attempt>,
     /// The bundle that the site has reverted.
     pub revert: Option<Revert>,
 }
 
 impl Confirmation {
-    /// Returns the revert of an offered bundle. A changed bundle or another rollout starts without one.
+    /// Returns the record of an earlier revert of the offered bundle. Returns `None` if there is no record, or if the
+    /// bundle or the rollout has changed since the revert.
     pub fn revert_of(&self, OfferedBundle { hub, bundle, terms }: OfferedBundle<'_>) -> Option<&Revert> {
         self.revert.as_ref().filter(|revert| {
-            // If the hub names no rollout, only an offer of another bundle in between reveals a new one.
+            // Without a rollout ID from the hub, assume a new rollout only if the hub has offered a different bundle
+            // since the revert.
             let is_same_rollout =
                 if terms.rollout == 0 { !revert.is_withdrawn } else { terms.rollout == revert.attempt.rollout };
             is_same_rollout
@@ -259,7 +268,7 @@ pub fn topics() -> [Topic; 2] {
 }
 
 impl State {
-    /// The confirmation of the applied bundle. Topics: [`topics`].
+    /// The confirmation of the applied bundle. To learn of changes, watch [`topics`].
     pub fn bundle_confirmation(&self) -> Confirmation {
         let items = self.applied_bundle_record().unwrap_or_default().items;
         let document = self.document(Collection::Applied, CONFIRMATION_ID).value;

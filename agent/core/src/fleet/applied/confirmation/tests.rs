@@ -18,7 +18,7 @@ fn at(seconds: u64) -> Instant {
     Instant::from_start(Duration::from_secs(seconds))
 }
 
-fn one_node(revision: RevisionId, settled: bool, problems: Vec<Problem>) -> BTreeMap<String, NodeState> {
+fn single_node_states(revision: RevisionId, settled: bool, problems: Vec<Problem>) -> BTreeMap<String, NodeState> {
     [("box".to_owned(), NodeState::Reported(NodeStatus { revision, settled, problems, ..NodeStatus::default() }))]
         .into()
 }
@@ -44,7 +44,7 @@ impl Site {
         let contents: Vec<_> = keys.iter().map(|(key, value)| (ItemKind::Key, *key, value.as_bytes())).collect();
         let bundle = store_bundle_blobs(&mut self.harness, revision, &contents);
         let offer = OfferedBundle { hub: "hub", bundle: &bundle, terms: &self.terms };
-        if let Some(command) = track_offer_command(&self.harness.state, offer) {
+        if let Some(command) = record_offer_status_command(&self.harness.state, offer) {
             assert_eq!(self.harness.apply(command), Reply::Bool(true));
         }
         let allowed = HubPermissions::default();
@@ -68,11 +68,12 @@ impl Site {
         Watch::new(&self.confirmation(), self.revision(), at(0), 0)
     }
 
-    /// Runs a watch with settled nodes, and records its outcome. `uplink` gives the result of a test at each second.
-    /// Returns the outcome with its second.
+    /// Runs a `Watch` to completion, and records its outcome. All nodes have already run the bundle's commands.
+    /// `uplink` maps a time in seconds to the result of an uplink test at that time. Returns the outcome and its time
+    /// in seconds.
     fn conclude(&mut self, uplink: impl Fn(u64) -> Reachability) -> (Outcome, u64) {
         let (mut watch, mut now) = (self.watch().unwrap(), at(0));
-        let nodes = one_node(self.revision(), true, Vec::new());
+        let nodes = single_node_states(self.revision(), true, Vec::new());
         let outcome = loop {
             match watch.step(now, &nodes) {
                 Step::Wait(until) => now = until,
@@ -83,7 +84,7 @@ impl Site {
                 },
             }
         };
-        let command = conclude_command(&self.harness.state, &outcome, &site_limits(None)).unwrap().unwrap();
+        let command = record_outcome_command(&self.harness.state, &outcome, &site_limits(None)).unwrap().unwrap();
         assert_eq!(self.harness.apply(command), Reply::Bool(true));
         (outcome, now.since_start().as_secs())
     }
@@ -99,7 +100,7 @@ impl Site {
         self.offer(2, &[("a", "2")])
     }
 
-    /// A site that had confirmed revision 2, and has just applied the undo of that revision.
+    /// Returns a site that confirmed revision 2, and has just returned to revision 1 because the hub undid revision 2.
     fn after_undo() -> Site {
         let mut site = Site::new();
         site.offer_revision_2();
@@ -153,7 +154,7 @@ fn an_outage_after_an_undo_does_not_bring_back_the_undone_revision() {
 }
 
 #[test]
-fn a_site_tries_an_undone_revision_after_hours_and_leaves_it_if_the_outage_continues() {
+fn an_undone_revision_is_tried_after_a_4_hour_outage_and_reverted_if_the_outage_persists() {
     let mut site = Site::after_undo();
     assert_eq!((site.conclude(|_| Unreachable).1 / 3600, site.revision()), (4, 2));
     assert_eq!((site.conclude(|_| Unreachable).1 / 60, stored_keys(&site.harness)), (10, vec!["a=1".to_owned()]));
@@ -161,7 +162,7 @@ fn a_site_tries_an_undone_revision_after_hours_and_leaves_it_if_the_outage_conti
 }
 
 #[test]
-fn an_undo_that_cuts_the_uplink_does_not_strand_the_site() {
+fn a_site_returns_to_the_undone_revision_if_the_undo_cuts_the_uplink() {
     let mut site = Site::after_undo();
     site.conclude(|_| Unreachable);
     let outcomes = [(); 3].map(|()| site.conclude(|_| NewConnection).0);
@@ -171,7 +172,7 @@ fn an_undo_that_cuts_the_uplink_does_not_strand_the_site() {
 }
 
 #[test]
-fn a_site_keeps_its_last_resort_if_another_bundle_arrives_before_the_confirmation() {
+fn an_undone_revision_remains_the_last_resort_if_another_bundle_arrives_before_the_confirmation() {
     for (has_reverted, expected) in [(false, vec![1, 2]), (true, vec![2])] {
         let mut site = Site::after_undo();
         if has_reverted {
@@ -218,13 +219,15 @@ fn the_uplink_test_waits_a_limited_time_for_the_nodes_to_settle() {
     site.offer_revision_2();
     let first_test = |settled_at: u64| {
         let mut watch = site.watch().unwrap();
-        (0..).find(|second| watch.step(at(*second), &one_node(2, *second >= settled_at, vec![])) == Step::TestUplink)
+        (0..).find(|second| {
+            watch.step(at(*second), &single_node_states(2, *second >= settled_at, vec![])) == Step::TestUplink
+        })
     };
     assert_eq!([200, u64::MAX].map(first_test), [Some(275), Some(675)]);
 }
 
 #[test]
-fn the_confirmation_timeout_that_the_hub_requests_is_clamped() {
+fn the_confirmation_timeout_is_clamped_between_10_seconds_and_an_hour() {
     let seconds = [0, 1, 20, u64::MAX].map(|seconds| Timeout { seconds, ..Timeout::default() }.duration().as_secs());
     assert_eq!(seconds, [600, 10, 20, 3600]);
 }
@@ -240,7 +243,7 @@ fn an_open_connection_confirms_a_bundle_only_if_new_connections_were_already_fai
 }
 
 #[test]
-fn blocked_new_connections_are_reported_after_two_tests() {
+fn a_site_reports_that_new_connections_are_blocked_after_two_failed_uplink_tests() {
     let mut site = Site::new();
     site.offer_revision_2();
     let mut watch = site.watch().unwrap();
@@ -252,7 +255,7 @@ fn blocked_new_connections_are_reported_after_two_tests() {
 }
 
 #[test]
-fn a_bundle_that_cuts_the_uplink_gets_three_attempts_with_growing_delays() {
+fn a_bundle_is_tried_three_times_with_growing_delays_if_it_cuts_the_uplink() {
     let mut site = Site::new();
     for minutes in [20, 80] {
         site.lose_uplink(NewConnection);
@@ -267,7 +270,7 @@ fn a_bundle_that_cuts_the_uplink_gets_three_attempts_with_growing_delays() {
 #[test]
 fn a_site_keeps_retrying_a_bundle_if_reverting_does_not_restore_the_uplink() {
     let mut site = Site::new();
-    for _ in 0..PROMPT_RETRIES_MAX {
+    for _ in 0..IMMEDIATE_RETRIES_MAX {
         site.lose_uplink(Unreachable);
         assert_eq!(site.report().rejected, None);
     }
@@ -335,11 +338,13 @@ fn a_site_does_not_revert_to_a_bundle_that_its_configuration_no_longer_permits()
     let mut site = Site::new();
     site.offer(2, &[("b", "2")]);
     let outcome = Outcome::Reverted { reason: String::new(), is_fault: false };
-    let result = conclude_command(&site.harness.state, &outcome, &site_limits(Some(r#"key "b" { policy = "write" }"#)));
+    let result =
+        record_outcome_command(&site.harness.state, &outcome, &site_limits(Some(r#"key "b" { policy = "write" }"#)));
     assert!(matches!(result, Err(RevertError::NotPermitted(_))), "{result:?}");
 }
 
-/// The definitions of revision 1 and of the unconfirmed revision 2, and the guard of a node that has received both.
+/// Returns the definitions of revision 1, the definitions of the unconfirmed revision 2, and the guard of a node that
+/// has received both revisions.
 fn guarded_node() -> (NodeDefinitions, NodeDefinitions, NodeGuard) {
     let mut site = Site::new();
     let old = site.harness.state.node_definitions();
@@ -374,7 +379,7 @@ fn the_leader_reverts_only_the_revision_that_a_node_has_suspended() {
     for (revision, is_reverted) in [(2, true), (3, false)] {
         let mut site = Site::new();
         site.offer(revision, &[("a", "new")]);
-        let step = site.watch().unwrap().step(at(0), &one_node(1, true, vec![problem.clone()]));
+        let step = site.watch().unwrap().step(at(0), &single_node_states(1, true, vec![problem.clone()]));
         assert_eq!(matches!(step, Step::Conclude(Outcome::Reverted { is_fault: true, .. })), is_reverted);
     }
 }
@@ -395,15 +400,15 @@ fn a_node_without_a_leader_returns_to_an_undone_revision_only_after_hours() {
 }
 
 #[test]
-fn one_failing_node_does_not_return_the_site_to_an_undone_revision() {
+fn a_site_does_not_return_to_an_undone_revision_when_a_single_node_fails() {
     let (name, detail) = (node::suspension_problem_name(1), String::new());
     let problem = Problem { kind: ProblemKind::Definition, node: "box".into(), service: String::new(), name, detail };
-    let step = Site::after_undo().watch().unwrap().step(at(0), &one_node(2, true, vec![problem]));
+    let step = Site::after_undo().watch().unwrap().step(at(0), &single_node_states(2, true, vec![problem]));
     assert!(matches!(step, Step::Wait(_)), "{step:?}");
 }
 
 #[test]
-fn a_node_keeps_the_files_of_its_previous_definitions_through_further_changes() {
+fn a_node_keeps_its_fallback_files_when_the_definitions_change_again() {
     let (_, new, mut guard) = guarded_node();
     guard.fallback_files.insert("/etc/network".into(), "b2xk".into());
     let newer = NodeDefinitions { items: "other".into(), ..new.clone() };
@@ -416,13 +421,13 @@ fn a_node_trusts_new_definitions_only_if_it_still_reaches_a_leader_after_a_minut
     let (_, _, mut guard) = guarded_node();
     let satisfied = [(0, true), (59, true), (60, false), (61, true)].map(|(second, has_leader)| {
         guard.record_test(at(second), has_leader, true);
-        guard.is_satisfied(at(second))
+        guard.has_proved_harmless(at(second))
     });
     assert_eq!(satisfied, [false, false, false, true]);
 }
 
 #[test]
-fn a_node_stops_watching_for_failures_after_returning_to_its_previous_definitions() {
+fn the_node_guard_is_dropped_when_the_previous_definitions_are_restored() {
     let (old, new, guard) = guarded_node();
     assert_eq!(guard.clone().after_restart(&old, at(0)), None);
     assert_eq!(NodeGuard::after_change(Some(guard), &new, &old, at(0)), None);

@@ -1,6 +1,7 @@
 //! The leader's timers: when to test the uplink, and what the results mean.
 //!
-//! The timers are monotonic and in memory, so a restart begins them again. [`super::NodeGuard`] counts the restarts.
+//! The timers use the monotonic clock and are kept only in memory, so a restart resets them. [`super::NodeGuard`]
+//! counts the restarts.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,16 +9,17 @@ use std::time::Duration;
 use agent_compat::duration::format_ms;
 
 use super::node::suspension_problem_name;
-use super::{Attempt, Confirmation, RevertStage, Settling};
+use super::{Attempt, Confirmation, RevertStage, SettleTracker};
 use crate::Instant;
 use crate::backoff::with_jitter;
 use crate::fleet::desired::RevisionId;
 use crate::fleet::report::{NodeState, SiteFacts};
 
-/// How often the leader looks at the statuses of the nodes.
+/// How often the leader checks the statuses of the nodes.
 const OBSERVATION_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The number of tests that must fail before anything is concluded. One failure can be a lost packet or a busy hub.
+/// The number of tests that must fail before the uplink is considered down, or new connections are considered blocked.
+/// A single failure can be caused by a lost packet or a busy hub.
 const FAILED_TESTS_MIN: u32 = 2;
 
 /// The result of testing the uplink.
@@ -36,14 +38,14 @@ pub enum Reachability {
 pub enum Outcome {
     /// The uplink works with the unconfirmed bundle.
     Confirmed,
-    /// The site must return to the last confirmed bundle.
+    /// The site must revert to its fallback bundle.
     Reverted {
         /// What has failed.
         reason: String,
         /// Whether it is already known that the bundle caused the failure.
         is_fault: bool,
     },
-    /// The uplink returned soon after the revert, so the bundle probably cut it.
+    /// The uplink recovered soon after the revert, so the bundle probably caused the outage.
     UplinkRecovered,
     /// The revert did not repair the uplink, so the outage probably has another cause.
     OutageContinued,
@@ -79,8 +81,8 @@ pub struct Watch {
     /// The applied revision.
     revision: RevisionId,
     attempt: Attempt,
-    settling: Settling,
-    /// The time from settling to the first test.
+    settling: SettleTracker,
+    /// The delay before the first test, measured from when the nodes have run the bundle's commands.
     first_test_delay: Duration,
     next_test: Instant,
     failed_tests: u32,
@@ -89,8 +91,8 @@ pub struct Watch {
 }
 
 impl Watch {
-    /// Returns `None` if there is nothing to watch. `revision` is the applied revision. `random` spreads the tests of
-    /// sites that were updated together.
+    /// Creates a watch, or returns `None` if there is nothing to watch. `revision` is the applied revision. `random`
+    /// adds jitter, so that sites that were updated together do not test their uplinks together.
     pub fn new(confirmation: &Confirmation, revision: RevisionId, now: Instant, random: u64) -> Option<Watch> {
         let (goal, attempt) = match (confirmation.unconfirmed, &confirmation.revert) {
             (Some(attempt), _) => (Goal::Confirm, attempt),
@@ -105,7 +107,7 @@ impl Watch {
             goal,
             revision,
             attempt,
-            settling: Settling::new(now),
+            settling: SettleTracker::new(now),
             first_test_delay: if goal == Goal::Confirm { wait + with_jitter(wait, random) / 2 } else { Duration::ZERO },
             next_test: now,
             failed_tests: 0,
@@ -118,7 +120,9 @@ impl Watch {
         if let Goal::Retry(at) = self.goal {
             return if now < at { Step::Wait(at) } else { Step::Conclude(Outcome::RetryDue) };
         }
-        // A node that has suspended the bundle is safe, so it is no reason to bring an undone revision to the whole site.
+        // A node's suspension of the bundle does not trigger a revert if the fallback is a revision that the hub has
+        // undone. The suspension already protects that node, so there is no reason to return the whole site to the
+        // undone revision.
         let follows_nodes = self.goal == Goal::Confirm && !self.attempt.timeout.is_last_resort;
         if let Some(cause) = self.find_suspension(nodes).filter(|_| follows_nodes) {
             return Step::Conclude(Outcome::Reverted { reason: format!("on one node, {cause}"), is_fault: true });
@@ -128,7 +132,7 @@ impl Watch {
         if now < due { Step::Wait(due.min(now + OBSERVATION_INTERVAL)) } else { Step::TestUplink }
     }
 
-    /// Records the result of a test that ended at `now`. Returns the outcome if the result decides it.
+    /// Records the result of a test that ended at `now`. Returns the outcome, or `None` if more tests are needed.
     pub fn record_test(&mut self, now: Instant, result: Reachability) -> Option<Outcome> {
         let (timeout, is_recovering) = (self.attempt.timeout, self.goal == Goal::Recover);
         let is_open_only = result == Reachability::OpenConnectionOnly;
@@ -137,17 +141,17 @@ impl Watch {
         }
         self.failed_tests = self.failed_tests.saturating_add(1);
         self.blocked_tests = if is_open_only { self.blocked_tests.saturating_add(1) } else { 0 };
-        self.next_test = now + timeout.test_interval();
-        if self.failed_tests < FAILED_TESTS_MIN || now < self.settling.end() + timeout.outage_limit() {
+        self.next_test = now + timeout.connection_test_interval();
+        if self.failed_tests < FAILED_TESTS_MIN || now < self.settling.end() + timeout.outage_before_revert() {
             return None;
         }
-        let time = format_ms(timeout.outage_limit().as_secs() * 1000);
+        let time = format_ms(timeout.outage_before_revert().as_secs() * 1000);
         let reason = format!("the site could not open a connection to the hub within {time}");
         Some(if is_recovering { Outcome::OutageContinued } else { Outcome::Reverted { reason, is_fault: false } })
     }
 
-    /// Whether the unconfirmed bundle seems to block new connections. The site can still tell the hub, whose gate then
-    /// stops the rollout.
+    /// Whether the unconfirmed bundle seems to block new connections. The site can still report this over the open
+    /// connection, and the hub's rollout gate then stops the rollout.
     pub fn are_new_connections_blocked(&self) -> bool {
         self.goal == Goal::Confirm && self.blocked_tests >= FAILED_TESTS_MIN
     }

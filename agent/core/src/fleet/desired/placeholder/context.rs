@@ -1,4 +1,4 @@
-//! The kinds of places in which a placeholder can stand, and how a value is written in each of them.
+//! The contexts in which a placeholder can appear, and how a value is written in each context.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -72,7 +72,9 @@ impl Context {
     pub(super) fn encode<'a>(&self, value: &'a str) -> Cow<'a, str> {
         match self {
             Context::JsonString => escape_for_json(value.into()),
-            Context::TemplateText { follows_space, delimiters, .. } => delimiters.as_text(value, *follows_space),
+            Context::TemplateText { follows_space, delimiters, .. } => {
+                delimiters.escape_for_template(value, *follows_space)
+            }
             Context::TemplateOperand => go::quote(value).into(),
             Context::TemplateString => without_quotes(&go::quote(value)).into(),
             Context::Text { .. }

@@ -13,8 +13,9 @@ const ID_FIELDS: [&str; 3] = ["id", "checkid", "check_id"];
 /// The fields of a template that must be the same at all sites.
 const FIXED_TEMPLATE_FIELDS: [&str; 4] = ["destination", "renderer", "left_delimiter", "right_delimiter"];
 
-/// Returns the JSON of a definition with a marker for each placeholder, and appends the placeholders in that order.
-pub(super) fn mark_definition(
+/// Returns the JSON of a definition with a marker in place of each placeholder. Appends the placeholders to
+/// `placeholders` in the order of their markers.
+pub(super) fn mark_definition_placeholders(
     kind: ItemKind,
     json: &str,
     placeholders: &mut Vec<Placeholder>,
@@ -22,7 +23,7 @@ pub(super) fn mark_definition(
     let mut definition: Definition = serde_json::from_str(json).map_err(|_| PatternError::NotText)?;
     for (key, pattern) in &mut definition.nodes {
         check_field_name(key)?;
-        mark_string(pattern, &Context::Word, placeholders)?;
+        mark_string_placeholders(pattern, &Context::Word, placeholders)?;
     }
     if let Value::Object(fields) = &mut definition.body {
         check_fixed_fields(kind, fields)?;
@@ -92,7 +93,7 @@ fn mark_field(
     let own = context_of_field(name);
     let context = outer.or(own.as_ref());
     match value {
-        Value::String(text) => mark_string(text, context.unwrap_or(&Context::Word), placeholders),
+        Value::String(text) => mark_string_placeholders(text, context.unwrap_or(&Context::Word), placeholders),
         Value::Array(items) => items.iter_mut().try_for_each(|item| mark_field(name, item, context, placeholders)),
         Value::Object(fields) => {
             fields.iter_mut().try_for_each(|(name, inner)| mark_field(name, inner, context, placeholders))
@@ -101,7 +102,11 @@ fn mark_field(
     }
 }
 
-fn mark_string(text: &mut String, context: &Context, placeholders: &mut Vec<Placeholder>) -> Result<(), PatternError> {
+fn mark_string_placeholders(
+    text: &mut String,
+    context: &Context,
+    placeholders: &mut Vec<Placeholder>,
+) -> Result<(), PatternError> {
     *text = mark_placeholders(text, placeholders, |marked| Ok(vec![context.clone(); marked.matches(MARKER).count()]))?;
     Ok(())
 }

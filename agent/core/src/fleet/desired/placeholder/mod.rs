@@ -1,7 +1,7 @@
 //! Placeholders for a site's name and labels in the content of an item: `${site}` and `${label.KEY}`.
 //!
-//! Content is parsed once into a [`Pattern`], which records what surrounds each placeholder. A value is then escaped
-//! for that place, or refused, so that it is always read as text.
+//! Content is parsed once into a [`Pattern`], which records the context of each placeholder. A value is then escaped
+//! for that context, or rejected, so that the value is always read as text and never as syntax.
 //!
 //! ```text
 //! context.rs     how a value is written in each kind of place
@@ -24,7 +24,8 @@ use context::{Context, contexts_in_key, escape_for_json};
 /// Stands for a placeholder while content is parsed. Unicode reserves this code point for such internal uses.
 const MARKER: char = '\u{fdd0}';
 
-/// The values with which content is validated when no site is at hand: a number, an address and a duration.
+/// The placeholder values that are used to validate content without a specific site: a number, an address and a
+/// duration.
 const SAMPLE_VALUES: [&str; 3] = ["1", "192.0.2.1", "1s"];
 
 /// Why content with placeholders is invalid. The messages do not quote the content, which may be secret.
@@ -42,7 +43,7 @@ pub enum PatternError {
     /// The placeholder is in a place that must be the same at all sites.
     #[error("{place} cannot contain a placeholder")]
     Misplaced { place: String },
-    /// The actions of a template cannot be told from its text.
+    /// With the template's delimiters, actions cannot be distinguished from literal text.
     #[error("placeholders cannot be used with these delimiters: use delimiters such as [[ and ]]")]
     UnsupportedDelimiters,
 }
@@ -104,14 +105,15 @@ impl Pattern {
         let marked = match kind {
             ItemKind::Key => mark_placeholders(text, &mut placeholders, |marked| Ok(contexts_in_key(marked)))?,
             ItemKind::Plugin | ItemKind::Service | ItemKind::Check | ItemKind::Template => {
-                definition::mark_definition(kind, text, &mut placeholders)?
+                definition::mark_definition_placeholders(kind, text, &mut placeholders)?
             }
             ItemKind::Prefix | ItemKind::Policy | ItemKind::PluginFile | ItemKind::PluginSignature => {
                 return Err(PatternError::Misplaced { place: format!("a {}", kind.name()) });
             }
         };
         let literals: Vec<String> = marked.split(MARKER).map(str::to_owned).collect();
-        // A JSON escape sequence can hide a marker from the check above.
+        // Compare the number of markers with the number of placeholders, because the content may contain its own
+        // `MARKER` as a JSON escape sequence. The earlier search of the raw text does not detect that form.
         if literals.len() != placeholders.len() + 1 {
             return Err(PatternError::NotText);
         }
@@ -128,7 +130,8 @@ impl Pattern {
     /// # Errors
     /// [`ValueError`].
     pub fn size(&self, site: SiteValues<'_>) -> Result<u64, ValueError> {
-        let values = self.placeholders.iter().map(|placeholder| Ok(self.value_at(placeholder, site)?.len()));
+        let values =
+            self.placeholders.iter().map(|placeholder| Ok(self.encoded_value_for_site(placeholder, site)?.len()));
         let values = values.sum::<Result<usize, ValueError>>()?;
         Ok((values + self.literals.iter().map(String::len).sum::<usize>()) as u64)
     }
@@ -138,7 +141,7 @@ impl Pattern {
     /// # Errors
     /// [`ValueError`].
     pub fn expand(&self, site: SiteValues<'_>) -> Result<Vec<u8>, ValueError> {
-        let values = self.placeholders.iter().map(|placeholder| self.value_at(placeholder, site));
+        let values = self.placeholders.iter().map(|placeholder| self.encoded_value_for_site(placeholder, site));
         Ok(self.join(&values.collect::<Result<Vec<_>, _>>()?))
     }
 
@@ -164,7 +167,11 @@ impl Pattern {
         if let [text] = &self.literals[..] { Some(text) } else { None }
     }
 
-    fn value_at<'a>(&self, placeholder: &Placeholder, site: SiteValues<'a>) -> Result<Cow<'a, str>, ValueError> {
+    fn encoded_value_for_site<'a>(
+        &self,
+        placeholder: &Placeholder,
+        site: SiteValues<'a>,
+    ) -> Result<Cow<'a, str>, ValueError> {
         let (label, value) = match &placeholder.variable {
             Variable::Site => (crate::fleet::NAME_LABEL, Some(site.name)),
             Variable::Label(label) => (label.as_str(), site.labels.get(label).map(String::as_str)),
@@ -212,7 +219,7 @@ fn mark_placeholders(
         if dollars.is_multiple_of(2) {
             marked.push('{');
         } else if after.starts_with("secret:") {
-            // The node resolves a reference to one of its secrets.
+            // Keep a reference to a secret as it is, because the node resolves it.
             marked.push_str("${");
         } else {
             let line = || 1 + text[..text.len() - after.len()].matches('\n').count();

@@ -19,22 +19,23 @@ pub(super) struct Delimiters {
 }
 
 impl Delimiters {
-    /// Whether an action ends at the first right delimiter outside its strings. That is not certain if the delimiter
-    /// can also be part of a name, a number or an operator.
+    /// Whether every action is certain to end at the first right delimiter that is not inside a string. The end is
+    /// uncertain if the delimiter can also be part of a name, a number or an operator.
     fn are_unambiguous(&self) -> bool {
         let may_continue_token = |c: char| c.is_alphanumeric() || "\"'`_.=+-".contains(c);
         let has_spaces = self.left.contains(SPACES) || self.right.contains(SPACES);
         !has_spaces && (!self.right.starts_with(may_continue_token) || self.right.starts_with("--"))
     }
 
-    /// Returns template source that prints `value`. The value is written as it is unless it could form part of a
-    /// delimiter, or a neighboring action could trim it.
-    pub(super) fn as_text<'a>(&self, value: &'a str, follows_space: bool) -> Cow<'a, str> {
+    /// Returns template source that prints `value`. The value is written literally, unless it could form part of a
+    /// delimiter or a neighboring action could trim its whitespace.
+    pub(super) fn escape_for_template<'a>(&self, value: &'a str, follows_space: bool) -> Cow<'a, str> {
         let Delimiters { left, right } = self;
         if !value.contains(|c: char| left.contains(c)) && value.trim() == value {
             return value.into();
         }
-        // A space separates the delimiter from the preceding text, such as a brace. The action trims an added space.
+        // A space must separate the left delimiter from the preceding text, which may end in a brace. If there is no
+        // such space, add one, and use `-` so that the action trims the added space from the output.
         let (space, trim) = if follows_space { ("", "") } else { (" ", "-") };
         format!("{space}{left}{trim} {} {right}", go::quote(value)).into()
     }

@@ -35,7 +35,7 @@ fn placeholders_are_not_expanded_recursively_and_can_be_escaped() {
 }
 
 #[test]
-fn an_unknown_placeholder_is_rejected_with_its_line() {
+fn the_error_for_an_unknown_placeholder_includes_the_line_number() {
     for content in ["\n${HOME}", "\n${lable.x}", "\n${label.X}", "\n${label.name}", "\n${site"] {
         assert_fails(expand(ItemKind::Key, content, "a"), "unknown placeholder in line 2");
     }
@@ -56,7 +56,7 @@ fn a_label_cannot_change_the_structure_of_a_json_value() {
 }
 
 #[test]
-fn a_label_cannot_end_a_quoted_string_in_text_of_unknown_format() {
+fn a_label_cannot_break_out_of_a_quoted_string_if_the_text_format_is_unknown() {
     assert_fails(expand(ItemKind::Key, "a = \"${label.x}\"", "\" b = \""), "must not contain \"");
     assert_eq!(expand(ItemKind::Key, "\"\n\"a\" ${label.x}", "\"").as_deref(), Ok("\"\n\"a\" \""));
 }
@@ -112,7 +112,7 @@ fn a_label_is_quoted_according_to_its_place_in_a_template() {
 }
 
 #[test]
-fn a_label_that_a_template_cannot_quote_is_refused() {
+fn a_label_is_refused_if_it_cannot_be_quoted_in_the_template() {
     for (contents, value, expected) in [
         ("{{ `${label.x}` }}", "`", "must not contain `"),
         ("{{/* ${label.x} */}}", "*/", "must not contain *"),
@@ -125,7 +125,7 @@ fn a_label_that_a_template_cannot_quote_is_refused() {
 }
 
 #[test]
-fn custom_delimiters_decide_what_is_template_syntax() {
+fn label_quoting_respects_the_custom_delimiters_of_a_template() {
     let template = |contents, right| json!({"contents": contents, "left_delimiter": "[[", "right_delimiter": right});
     let expanded = expand_body(ItemKind::Template, &template("{{ ${label.x} [[ ${label.x} ]]", "]]"), "[[1]]");
     assert_eq!(expanded, Ok(template(r#"{{ [[ "[[1]]" ]] [[ "[[1]]" ]]"#, "]]")));

@@ -1,4 +1,5 @@
-//! Which sequences of reports count as a failure of revision 2, whose rollout was completed in minute 100.
+//! Tests which sequences of reports count as a failure of revision 2. The rollout of that revision was completed in
+//! minute 100.
 
 use std::sync::Arc;
 
@@ -33,14 +34,14 @@ fn site(reports: &[(u64, Report)]) -> SiteState {
     SiteState { report, ..SiteState::default() }
 }
 
-fn reason_for(site: SiteState) -> Option<String> {
+fn failure_reason_for_site(site: SiteState) -> Option<String> {
     let stages = vec![Stage { scope: Scope::Total(SiteAmount::Count(1)), expected: 1, counts: Counts::default() }];
     let rollout = Rollout { to: 2, stages, changed_ms: 100 * MINUTE_MS, ..Rollout::default() };
     late_failures(&rollout, &[site]).pop().map(|failure| failure.reason)
 }
 
 fn reason(reports: &[(u64, Report)]) -> Option<String> {
-    reason_for(site(reports))
+    failure_reason_for_site(site(reports))
 }
 
 #[test]
@@ -64,7 +65,7 @@ fn a_problem_after_a_slow_startup_is_still_blamed_on_the_revision() {
 }
 
 #[test]
-fn a_revision_is_blamed_for_a_problem_that_starts_when_a_failed_node_first_returns() {
+fn a_revision_is_blamed_if_a_failed_node_has_a_new_problem_when_it_first_returns() {
     let night = [(0, report(1, &[failed_till()])), (90, report(2, &[failed_till()])), (700, report(2, &[]))];
     let morning = [&night[..], &[(701, report(2, &[broken_printer()]))]].concat();
     assert_eq!(reason(&morning).as_deref(), Some(PRINTER_FAILURE));
@@ -77,7 +78,7 @@ fn a_revision_is_blamed_for_a_problem_that_starts_when_a_failed_node_first_retur
 }
 
 #[test]
-fn a_revision_is_blamed_for_a_problem_that_starts_when_a_departed_node_first_returns() {
+fn a_revision_is_blamed_if_a_departed_node_has_a_new_problem_when_it_first_returns() {
     let mut untested = report(2, &[]);
     untested.details.untested = Some(Untested::default());
     let morning = [(700, report(2, &[])), (701, report(2, &[broken_printer()]))];
@@ -131,15 +132,15 @@ fn a_revision_is_blamed_for_an_immediate_disconnect_if_the_site_cannot_revert() 
         updated.details.can_revert = can_revert;
         let record = Arc::new(Site { offline_since_ms: Some(offline_minute * MINUTE_MS), ..Site::default() });
         let site = SiteState { record, ..site(&[(0, report(1, &[])), (200, updated)]) };
-        assert_eq!(reason_for(site).is_some(), is_late_failure);
+        assert_eq!(failure_reason_for_site(site).is_some(), is_late_failure);
     }
 }
 
 #[test]
-fn a_stored_report_round_trips_between_hub_servers_with_its_json_trailer() {
+fn a_stored_report_and_its_json_trailer_survive_a_round_trip_between_hub_servers() {
     let mut failing = report(2, &[broken_printer()]);
     failing.details.can_revert = true;
-    let stored = site(&[(0, report(1, &[])), (200, failing)]).report.unwrap().or_labels(
+    let stored = site(&[(0, report(1, &[])), (200, failing)]).report.unwrap().with_labels_if_items_applied(
         &[("a".into(), "b".into())].into(),
         None,
         true,
@@ -167,8 +168,12 @@ fn a_stored_report_keeps_the_old_site_labels_until_the_site_runs_a_different_bun
             report.details.bundle = digest.to_owned();
             Arc::new(report)
         });
-        let first = StoredReport::new(None, first, 1, 0).or_labels(&old, Some(old_items), true);
-        let second = StoredReport::new(Some(&first), second, 1, 0).or_labels(&new, Some(new_items), is_delivering);
+        let first = StoredReport::new(None, first, 1, 0).with_labels_if_items_applied(&old, Some(old_items), true);
+        let second = StoredReport::new(Some(&first), second, 1, 0).with_labels_if_items_applied(
+            &new,
+            Some(new_items),
+            is_delivering,
+        );
         assert_eq!(second.labels.as_deref(), expected, "{digests:?}");
     }
 }

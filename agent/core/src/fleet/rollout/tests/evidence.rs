@@ -32,11 +32,11 @@ impl SimulatedHub {
     }
 
     /// Makes revision 1 stable, and starts a staged rollout of revision 2, which affects `s0` and `s1`.
-    fn start_fix(&mut self, stages: &str) {
+    fn start_second_rollout(&mut self, stages: &str) {
         self.start(1, "", DEFAULT_POLICY);
         self.run_for_seconds(2);
         let policy = PolicyText { timeout: "30s", ..SHORT_WAIT_POLICY };
-        assert!(self.write(self.plan_from(1, 2, stages, policy).unwrap()));
+        assert!(self.write(self.plan_from_base(1, 2, stages, policy).unwrap()));
     }
 
     fn waiting_for(&self) -> String {
@@ -115,7 +115,7 @@ fn a_stage_adds_only_a_few_replacement_sites_if_none_can_test_the_revision() {
 }
 
 #[test]
-fn a_stage_needs_a_tenth_of_its_members_to_test_the_revision() {
+fn a_stage_passes_only_if_at_least_10_percent_of_its_sites_have_tested_the_revision() {
     for (stages, sites, expected) in [
         ("name=s0", 11, (Phase::Complete, 1)),
         ("name=s0", 12, (Phase::Running, 1)),
@@ -133,7 +133,7 @@ fn a_stage_needs_a_tenth_of_its_members_to_test_the_revision() {
 }
 
 #[test]
-fn a_stage_waits_and_names_the_selector_while_no_site_has_a_matching_node() {
+fn a_stage_waits_and_reports_the_selector_if_no_site_has_a_matching_node() {
     let mut hub = SimulatedHub::with_sites(5, SimulatedSite::remove_tills);
     hub.start(1, "1", SHORT_WAIT_POLICY);
     hub.run_for_seconds(100);
@@ -145,7 +145,7 @@ fn a_stage_waits_and_names_the_selector_while_no_site_has_a_matching_node() {
 }
 
 #[test]
-fn failed_nodes_undo_a_rollout_only_if_the_revision_is_their_likely_cause() {
+fn a_rollout_is_undone_for_node_failures_only_if_the_revision_probably_caused_them() {
     let unaffected = FailedNodes { total: 2, ..FailedNodes::default() };
     let two_affected = FailedNodes { total: 2, affected: 2, possibly_affected: 0 };
     for (failed_nodes, sites, failure) in [
@@ -166,7 +166,7 @@ fn failed_nodes_undo_a_rollout_only_if_the_revision_is_their_likely_cause() {
 }
 
 #[test]
-fn losing_the_only_affected_node_of_a_site_undoes_a_rollout_unless_another_site_is_healthy() {
+fn a_rollout_is_undone_if_the_only_affected_node_fails_and_no_other_site_is_healthy() {
     for (stages, expected) in [("name=s0", Phase::Undone), ("ring=0", Phase::Complete)] {
         let mut hub = SimulatedHub::new(3);
         hub.start(1, stages, SHORT_WAIT_POLICY);
@@ -189,8 +189,9 @@ fn a_tolerated_node_failure_does_not_hide_a_failing_check_at_the_same_site() {
     assert!(hub.rollout().failure.unwrap().contains("s0: check till is critical"));
 }
 
-/// Rolls out revision 1 while the node of `s0` is shut down, and lets the node return with a critical check. Before the
-/// shutdown, the site goes through the `history`: seconds, whether the check is critical, and whether the node is absent.
+/// Rolls out revision 1 while the node of `s0` is shut down, and then brings the node back with a critical check.
+/// `history` lists the periods before the shutdown. Each period is a tuple of its length in seconds, whether the check
+/// is critical, and whether the node is absent.
 fn phase_after_return_with_critical_check(history: &[(u64, bool, bool)]) -> Phase {
     let mut hub = SimulatedHub::new(3);
     let run = |hub: &mut SimulatedHub, (seconds, is_critical, is_absent): (u64, bool, bool)| {
@@ -209,23 +210,23 @@ fn phase_after_return_with_critical_check(history: &[(u64, bool, bool)]) -> Phas
 }
 
 #[test]
-fn an_old_problem_that_returns_with_its_node_does_not_undo_a_rollout() {
+fn a_rollout_is_not_undone_when_a_node_returns_with_a_preexisting_problem() {
     assert_eq!(phase_after_return_with_critical_check(&[(700, true, false)]), Phase::Complete);
 }
 
 #[test]
-fn a_check_that_failed_only_while_its_node_shut_down_is_not_an_old_problem() {
+fn a_brief_check_failure_during_node_shutdown_does_not_count_as_a_preexisting_problem() {
     assert_eq!(phase_after_return_with_critical_check(&[(30, true, false)]), Phase::Undone);
 }
 
 #[test]
-fn a_problem_that_was_gone_when_its_node_last_ran_is_not_an_old_problem() {
+fn a_problem_does_not_count_as_preexisting_if_it_ended_before_the_node_shut_down() {
     let history = [(700, true, false), (5, false, true), (5, false, false)];
     assert_eq!(phase_after_return_with_critical_check(&history), Phase::Undone);
 }
 
 #[test]
-fn a_stage_waits_while_a_changed_service_fails_as_it_did_before_the_update() {
+fn a_stage_waits_while_a_changed_service_is_still_failing_as_before_the_update() {
     for (stages, reached) in [("name=s0", 1), ("1", 3)] {
         let mut hub = SimulatedHub::with_sites(6, |site| site.set_changed_service_failing(true));
         hub.start(1, stages, SHORT_WAIT_POLICY);
@@ -240,7 +241,7 @@ fn a_stage_waits_while_a_changed_service_fails_as_it_did_before_the_update() {
 }
 
 #[test]
-fn a_changed_service_that_starts_to_fail_with_the_update_undoes_the_rollout() {
+fn a_rollout_is_undone_if_a_changed_service_starts_to_fail_after_the_update() {
     let mut hub = SimulatedHub::new(3);
     hub.start(1, "name=s0", SHORT_WAIT_POLICY);
     hub.run_for_seconds(2);
@@ -250,7 +251,7 @@ fn a_changed_service_that_starts_to_fail_with_the_update_undoes_the_rollout() {
 }
 
 #[test]
-fn a_stage_sized_by_count_prefers_a_site_without_problems() {
+fn a_count_based_stage_prefers_a_site_without_problems() {
     for healthy in ["s0", "s1", "s2"] {
         let mut hub = SimulatedHub::with_sites(3, |site| site.old_problems = vec!["printer"]);
         hub.site(healthy).old_problems.clear();
@@ -286,7 +287,7 @@ fn a_label_based_stage_keeps_waiting_if_its_only_site_is_removed() {
 }
 
 #[test]
-fn a_member_that_reverts_the_revision_fails_with_its_reason() {
+fn a_revert_at_a_site_fails_the_rollout_with_the_reported_reason() {
     let mut hub = SimulatedHub::new(3);
     hub.start(1, "ring=0", SHORT_WAIT_POLICY);
     hub.run_for_seconds(3);
@@ -298,7 +299,7 @@ fn a_member_that_reverts_the_revision_fails_with_its_reason() {
 #[test]
 fn a_staged_fix_reaches_sites_that_rejected_the_stable_revision() {
     let mut hub = SimulatedHub::with_sites(2, |site| site.rejects = Some(1));
-    hub.start_fix("1");
+    hub.start_second_rollout("1");
     hub.run_for_seconds(5);
     assert_eq!(hub.sites_that_ran(2), 1);
     hub.run_for_seconds(25);
@@ -308,7 +309,7 @@ fn a_staged_fix_reaches_sites_that_rejected_the_stable_revision() {
 #[test]
 fn a_site_stuck_on_the_previous_revision_still_receives_the_next_revision() {
     let mut hub = SimulatedHub::with_sites(2, |site| site.never_converges = true);
-    hub.start_fix("1");
+    hub.start_second_rollout("1");
     hub.run_for_seconds(30);
     assert_eq!(hub.waiting_for(), "s0 and 1 other site to finish applying revision 1");
     hub.run_for_seconds(35);
@@ -320,7 +321,7 @@ fn a_site_stuck_on_the_previous_revision_still_receives_the_next_revision() {
 fn a_rollout_completes_despite_a_site_that_was_already_stuck_on_the_previous_revision() {
     let mut hub = SimulatedHub::new(2);
     hub.site("s0").never_converges = true;
-    hub.start_fix("1");
+    hub.start_second_rollout("1");
     hub.run_for_seconds(100);
     assert_eq!((hub.rollout().phase, hub.rollout().stages[1].counts.untested), (Phase::Complete, 1));
 }
@@ -330,7 +331,7 @@ fn a_rollout_tolerates_a_site_that_rejects_every_revision_if_another_site_update
     for (rejecting, expected) in [(1, Phase::Complete), (2, Phase::Undone)] {
         let mut hub = SimulatedHub::new(2);
         hub.devices.values_mut().take(rejecting).for_each(|site| site.rejects = Some(1));
-        hub.start_fix("ring=0");
+        hub.start_second_rollout("ring=0");
         assert!(hub.step(), "the stage takes both sites");
         hub.devices.values_mut().take(rejecting).for_each(|site| site.rejects = Some(2));
         hub.run_for_seconds(20);

@@ -5,23 +5,23 @@ use crate::fleet::evidence::{NodeLabels, Untested};
 
 impl SimulatedSite {
     fn set_kiosk_running(&mut self, is_running: bool) {
-        self.details.node_labels = Some(Arc::new(NodeLabels::of([("kiosk", &kiosks())].into_iter())));
-        self.details.idle_selectors = Vec::from_iter((!is_running).then(kiosks));
+        self.details.node_labels = Some(Arc::new(NodeLabels::of([("kiosk", &kiosk_selector())].into_iter())));
+        self.details.idle_selectors = Vec::from_iter((!is_running).then(kiosk_selector));
         self.details.untested =
             (!is_running).then(|| Untested { selector: "role=kiosk".into(), are_nodes_absent: true });
         self.details.has_absent_nodes = !is_running;
     }
 }
 
-fn kiosks() -> Labels {
+fn kiosk_selector() -> Labels {
     Labels::from([("role".into(), "kiosk".into())])
 }
 
-/// Starts to roll out a change to tills and kiosks to `ring=0` and then to the rest of 8 sites. The `with_kiosks` sites
-/// have kiosks, which `prepare` can change.
+/// Starts a rollout to 8 sites: first to `ring=0`, and then to the rest. The revision changes both till nodes and kiosk
+/// nodes. Only the sites in `with_kiosks` have kiosks, and `prepare` is called on each of those sites.
 fn start_kiosk_change(with_kiosks: &[&str], prepare: fn(&mut SimulatedSite)) -> SimulatedHub {
     let mut hub = SimulatedHub::new(8);
-    hub.devices.values_mut().for_each(|site| site.details.idle_selectors = vec![kiosks()]);
+    hub.devices.values_mut().for_each(|site| site.details.idle_selectors = vec![kiosk_selector()]);
     for name in with_kiosks {
         hub.site(name).set_kiosk_running(true);
         prepare(hub.site(name));
@@ -36,7 +36,7 @@ fn stage_names(hub: &SimulatedHub) -> Vec<String> {
 }
 
 #[test]
-fn a_change_that_breaks_nodes_which_the_first_stage_lacks_reaches_only_one_site_with_such_nodes() {
+fn an_added_stage_limits_a_faulty_change_to_one_site_if_the_first_stage_lacks_the_affected_nodes() {
     let mut hub = start_kiosk_change(&["s5", "s6", "s7"], |site| site.breaks_on = Some(1));
     hub.run_for_seconds(60);
     assert_eq!((hub.phase_and_stage(), hub.sites_that_ran(1)), ((Phase::Undone, 1), 3));
@@ -44,7 +44,7 @@ fn a_change_that_breaks_nodes_which_the_first_stage_lacks_reaches_only_one_site_
 }
 
 #[test]
-fn no_stage_is_added_for_a_change_that_is_tested_or_that_reaches_at_most_one_site() {
+fn no_stage_is_added_if_a_change_is_already_tested_or_reaches_at_most_one_site() {
     for with_kiosks in [&[][..], &["s7"], &["s0", "s6", "s7"]] {
         let mut hub = start_kiosk_change(with_kiosks, |_| {});
         hub.run_for_seconds(30);
@@ -53,7 +53,7 @@ fn no_stage_is_added_for_a_change_that_is_tested_or_that_reaches_at_most_one_sit
 }
 
 #[test]
-fn an_added_stage_waits_for_absent_nodes_although_the_first_stage_has_such_nodes_too() {
+fn an_added_stage_waits_for_absent_nodes_even_if_the_first_stage_has_similar_nodes() {
     let with_kiosks = ["s0", "s6", "s7"];
     let mut hub = start_kiosk_change(&with_kiosks, |site| site.set_kiosk_running(false));
     hub.run_for_seconds(500);
@@ -74,7 +74,7 @@ fn an_added_stage_is_skipped_if_its_sites_are_removed() {
 }
 
 #[test]
-fn a_changed_assignment_that_selects_no_site_of_the_first_stage_gets_a_stage_of_its_own() {
+fn a_changed_assignment_gets_its_own_stage_if_it_selects_no_site_of_the_first_stage() {
     let mut hub = SimulatedHub::new(8);
     let assignments = [1, 2].into_iter().flat_map(|id| hub.state.revision(id).unwrap().assignments);
     let named = assignments.zip(["all", "ring"]).map(|(it, name)| Assignment { name: name.into(), ..it });

@@ -6,7 +6,8 @@ use super::*;
 use crate::filter::RecordKind;
 use crate::state::trial::{StateHarness, check, node, registration, service};
 
-/// A test authorizer that denies one resource and records denials, as the authorizer of a request does.
+/// A test authorizer that denies access to one resource. Like the authorizer of a real request, it records whether it
+/// has denied access.
 struct HidingAuthorizer {
     resource: Resource<'static>,
     has_denied: AtomicBool,
@@ -102,7 +103,7 @@ fn listing_a_record_requires_read_access_to_its_node_and_its_service() {
 }
 
 #[test]
-fn a_check_query_filtered_by_node_meta_reflects_node_metadata_changes() {
+fn filtering_checks_by_node_meta_uses_the_current_metadata_of_each_node() {
     let (mut trial, authorizer) = (catalog_with_two_web_instances(), hiding_authorizer(Resource::Acl));
     let listing = Listing { node_meta: rack_node_meta("a"), ..listing_with_authorizer(&authorizer) };
     let before = listing.checks_in_state(&trial.state, "warning");
@@ -114,7 +115,7 @@ fn a_check_query_filtered_by_node_meta_reflects_node_metadata_changes() {
 }
 
 #[test]
-fn near_sorts_the_named_node_first_and_nodes_without_a_coordinate_last() {
+fn sorting_by_distance_puts_the_origin_node_first_and_nodes_without_a_coordinate_last() {
     let at = |x: f64| Coordinate { vector: [x, 0.0, 0.0, 0.0, 0.0, 0.0, 0.0, 0.0], ..Coordinate::default() };
     let mut nodes = ["unknown", "a", "b", "C"];
     Near::new("B", [("A", at(0.0)), ("b", at(0.3)), ("c", at(0.1))]).sort_nearest_first(&mut nodes, |node| node);

@@ -1,7 +1,7 @@
-//! Tests of what a restore does to a hub's delivery and to its numbers.
+//! Tests of how a restore affects a hub's delivery of revisions, and its revision and rollout IDs.
 
 use super::tests::{ca, cluster_with_documents, restore, write};
-use crate::ca::enrollment::store_initial_ca;
+use crate::ca::enrollment::store_initial_ca_op;
 use crate::fleet::desired::{Revision, RevisionId};
 use crate::fleet::invitation::become_hub;
 use crate::fleet::numbering::{next_revision_id, next_rollout_id};
@@ -17,7 +17,7 @@ use crate::state::trial::StateHarness;
 const NOW_SECONDS: u64 = 1_800_000_000;
 
 fn cluster(name: &str, level: Level) -> StateHarness {
-    let mut cluster = cluster_with_documents(vec![store_initial_ca(ca(name))]);
+    let mut cluster = cluster_with_documents(vec![store_initial_ca_op(ca(name))]);
     cluster.apply(raise_level_command(&cluster.state, level));
     cluster.now_ms = NOW_SECONDS * 1000;
     cluster
@@ -43,7 +43,7 @@ fn roll_out_new_revision(hub: &mut StateHarness, stages: &[String]) -> Result<Re
     Ok(revision)
 }
 
-fn target(hub: &StateHarness) -> Option<RevisionId> {
+fn shop_target_revision(hub: &StateHarness) -> Option<RevisionId> {
     Targets::load(&hub.state).map(|targets| targets.revision("shop"))
 }
 
@@ -53,19 +53,19 @@ fn a_restored_hub_assigns_no_revision_to_sites_until_the_stable_revision_is_conf
     roll_out_new_revision(&mut original, &["1".into()]).unwrap();
     for mut hub in [original.clone(), cluster("new", SAFE_ROLLOUTS)] {
         restore(&mut hub, &original.state);
-        assert_eq!((target(&hub), Targets::index(&hub.state)), (None, hub.index));
+        assert_eq!((shop_target_revision(&hub), Targets::index(&hub.state)), (None, hub.index));
         assert_eq!(hub.state.delivery_hold().unwrap().canceled, Some(2));
         assert_eq!(hub.state.rollout_head().unwrap().rollout.phase, Phase::Undone);
         assert_eq!(confirm_after_restore(&hub.state, 2), Err(RolloutError::OtherRevisionOnHold(1)));
         let ops = confirm_after_restore(&hub.state, 1).unwrap();
         write(&mut hub, ops);
-        assert_eq!((target(&hub), Targets::index(&hub.state)), (Some(1), hub.index));
+        assert_eq!((shop_target_revision(&hub), Targets::index(&hub.state)), (Some(1), hub.index));
         assert_eq!(confirm_after_restore(&hub.state, 1), Err(RolloutError::NotOnHold));
     }
 }
 
 #[test]
-fn a_confirmation_changes_the_targets_even_if_an_earlier_restore_had_the_same_raft_index() {
+fn confirming_a_restore_advances_the_targets_index_even_if_two_restores_share_an_index() {
     let mut backup = hub(SAFE_ROLLOUTS).state;
     for _ in 0..2 {
         let mut new = cluster("new", SAFE_ROLLOUTS);
@@ -86,7 +86,7 @@ fn a_restored_hub_accepts_only_unstaged_rollouts_while_delivery_is_on_hold() {
         assert_eq!(change_latest_rollout(&hub.state, action, None, 0), Err(RolloutError::OnHold));
     }
     assert_eq!(roll_out_new_revision(&mut hub, &["1".into()]), Err(RolloutError::OnHold));
-    assert_eq!((roll_out_new_revision(&mut hub, &[]), target(&hub)), (Ok(3), Some(3)));
+    assert_eq!((roll_out_new_revision(&mut hub, &[]), shop_target_revision(&hub)), (Ok(3), Some(3)));
 }
 
 #[test]
@@ -107,11 +107,11 @@ fn a_restore_does_not_put_delivery_on_hold_if_the_cluster_may_have_older_servers
     let backup = hub.state.clone();
     roll_out_new_revision(&mut hub, &[]).unwrap();
     restore(&mut hub, &backup);
-    assert_eq!((target(&hub), next_revision_id(&hub.state)), (Some(1), 2));
+    assert_eq!((shop_target_revision(&hub), next_revision_id(&hub.state)), (Some(1), 2));
 }
 
 #[test]
-fn a_hub_that_restores_its_own_backup_reuses_no_revision_or_rollout_id() {
+fn a_hub_does_not_reuse_revision_or_rollout_ids_after_restoring_its_own_backup() {
     let mut hub = hub(SAFE_ROLLOUTS);
     let backup = hub.state.clone();
     roll_out_new_revision(&mut hub, &[]).unwrap();
@@ -141,7 +141,7 @@ fn a_replacement_cluster_skips_many_revision_ids_even_if_its_clock_is_not_set() 
 }
 
 #[test]
-fn restoring_a_non_hub_cluster_neither_pauses_delivery_nor_skips_revision_ids() {
+fn restoring_a_backup_of_a_non_hub_cluster_does_not_pause_delivery_or_skip_revision_ids() {
     let mut new = cluster("new", SAFE_ROLLOUTS);
     restore(&mut new, &cluster("lost", SAFE_ROLLOUTS).state);
     assert_eq!((new.state.delivery_hold(), next_revision_id(&new.state)), (None, 1));

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::acl::enforcement::{BOOTSTRAP_SETTING_ID, is_unenforced_since_upgrade};
-use crate::ca::enrollment::{revoke_node_op, store_initial_ca, trust_datacenter, unrevoke_node_op};
+use crate::ca::enrollment::{revoke_node_op, store_initial_ca_op, trust_datacenter_op, unrevoke_node_op};
 use crate::ca::rotation::{remove_former_ca, rotate};
 use crate::level::{RECOVERY, raise_level_command};
 use crate::state::tables::{DocumentOp, RestoreChunk};
@@ -11,8 +11,9 @@ use crate::state::{Command, Reply, snapshot};
 
 #[test]
 fn a_replacement_cluster_adopts_the_ca_of_the_backup_and_keeps_all_revocations() {
-    let lost = cluster_with_documents(vec![store_initial_ca(ca("lost")), revoke_node_op("a"), site("dc2")]);
-    let mut new = cluster_with_documents(vec![store_initial_ca(ca("new")), revoke_node_op("b"), site("dc3")]);
+    let lost = cluster_with_documents(vec![store_initial_ca_op(ca("lost")), revoke_node_op("a"), trust_site_op("dc2")]);
+    let mut new =
+        cluster_with_documents(vec![store_initial_ca_op(ca("new")), revoke_node_op("b"), trust_site_op("dc3")]);
     for _ in 0..2 {
         restore(&mut new, &lost.state);
         assert!(new.state.agent_ca() == Some(ca("lost")) && new.state.former_cas() == [ca("new")]);
@@ -22,37 +23,37 @@ fn a_replacement_cluster_adopts_the_ca_of_the_backup_and_keeps_all_revocations()
 }
 
 #[test]
-fn restoring_a_clusters_own_backup_keeps_its_current_sites_and_revocations() {
-    for authority in [vec![store_initial_ca(ca("own"))], Vec::new()] {
-        let mut own = cluster_with_documents([authority, vec![revoke_node_op("a"), site("dc2")]].concat());
+fn a_cluster_keeps_its_current_sites_and_revocations_when_it_restores_its_own_backup() {
+    for authority in [vec![store_initial_ca_op(ca("own"))], Vec::new()] {
+        let mut own = cluster_with_documents([authority, vec![revoke_node_op("a"), trust_site_op("dc2")]].concat());
         let backup = own.state.clone();
-        write(&mut own, vec![unrevoke_node_op("a"), revoke_node_op("b"), remove_site("dc2")]);
+        write(&mut own, vec![unrevoke_node_op("a"), revoke_node_op("b"), remove_site_op("dc2")]);
         restore(&mut own, &backup);
         assert!(!own.state.is_revoked("a") && own.state.is_revoked("b") && site_names(&own).is_empty());
     }
 }
 
 #[test]
-fn restoring_several_backups_in_any_order_keeps_the_sites_of_the_newest_one() {
-    let mut lost = cluster_with_documents(vec![store_initial_ca(ca("lost")), site("dc2")]);
+fn only_the_sites_in_the_newest_backup_are_kept_regardless_of_the_restore_order() {
+    let mut lost = cluster_with_documents(vec![store_initial_ca_op(ca("lost")), trust_site_op("dc2")]);
     let older = lost.state.clone();
-    write(&mut lost, vec![revoke_node_op("a"), remove_site("dc2"), site("dc3")]);
+    write(&mut lost, vec![revoke_node_op("a"), remove_site_op("dc2"), trust_site_op("dc3")]);
     for backups in [[&older, &lost.state], [&lost.state, &older]] {
-        let mut new = cluster_with_documents(vec![store_initial_ca(ca("new")), revoke_node_op("b")]);
+        let mut new = cluster_with_documents(vec![store_initial_ca_op(ca("new")), revoke_node_op("b")]);
         backups.into_iter().for_each(|backup| restore(&mut new, backup));
         assert!(new.state.is_revoked("a") && new.state.is_revoked("b"));
         assert_eq!(site_names(&new), ["dc3"]);
 
         let own_backup = new.state.clone();
-        write(&mut new, vec![remove_site("dc3")]);
+        write(&mut new, vec![remove_site_op("dc3")]);
         restore(&mut new, &own_backup);
         assert!(site_names(&new).is_empty() && new.state.former_cas() == [ca("new")]);
     }
 }
 
 #[test]
-fn restoring_a_backup_from_before_a_rotation_does_not_bring_back_the_former_ca() {
-    let mut own = cluster_with_documents(vec![store_initial_ca(ca("stolen"))]);
+fn a_replaced_ca_is_not_reactivated_by_restoring_a_backup_from_before_the_rotation() {
+    let mut own = cluster_with_documents(vec![store_initial_ca_op(ca("stolen"))]);
     let backup = own.state.clone();
     let rotation = rotate(&own.state, ca("next"), 1, 0).unwrap();
     write(&mut own, rotation);
@@ -66,13 +67,13 @@ fn restoring_a_backup_from_before_a_rotation_does_not_bring_back_the_former_ca()
 }
 
 #[test]
-fn a_withdrawn_ca_stays_withdrawn_whichever_backup_is_restored_first() {
-    let mut lost = cluster_with_documents(vec![store_initial_ca(ca("stolen"))]);
+fn a_withdrawn_ca_stays_untrusted_regardless_of_the_order_in_which_backups_are_restored() {
+    let mut lost = cluster_with_documents(vec![store_initial_ca_op(ca("stolen"))]);
     let older = lost.state.clone();
     let rotation = rotate(&lost.state, ca("next"), 1, 0).unwrap();
     write(&mut lost, rotation);
     for backups in [[&older, &lost.state], [&lost.state, &older]] {
-        let mut new = cluster_with_documents(vec![store_initial_ca(ca("new"))]);
+        let mut new = cluster_with_documents(vec![store_initial_ca_op(ca("new"))]);
         new.apply(raise_level_command(&new.state, SAFE_ROLLOUTS));
         backups.into_iter().for_each(|backup| restore(&mut new, backup));
         let trusted = new.state.former_ca_records().into_iter().filter(|former| former.is_trusted(1));
@@ -82,8 +83,8 @@ fn a_withdrawn_ca_stays_withdrawn_whichever_backup_is_restored_first() {
 
 #[test]
 fn existing_tokens_survive_a_restore_only_if_the_backup_predates_the_acl_bootstrap() {
-    let bootstrap = || put(Collection::Setting, BOOTSTRAP_SETTING_ID, "{}");
-    let token = |id| put(Collection::AclToken, id, "{}");
+    let bootstrap = || put_op(Collection::Setting, BOOTSTRAP_SETTING_ID, "{}");
+    let token = |id| put_op(Collection::AclToken, id, "{}");
     let cases = [
         (vec![], vec!["live"]),
         (vec![bootstrap()], vec!["live"]),
@@ -102,7 +103,7 @@ fn existing_tokens_survive_a_restore_only_if_the_backup_predates_the_acl_bootstr
 
 #[test]
 fn restoring_a_backup_with_unenforced_acls_does_not_disable_acl_enforcement() {
-    let open = cluster_with_documents(vec![put(Collection::Setting, UPGRADE_SETTING_ID, r#"{"Open":true}"#)]);
+    let open = cluster_with_documents(vec![put_op(Collection::Setting, UPGRADE_SETTING_ID, r#"{"Open":true}"#)]);
     let mut new = cluster_with_documents(Vec::new());
     restore(&mut new, &open.state);
     assert!(is_unenforced_since_upgrade(&open.state) && !is_unenforced_since_upgrade(&new.state));
@@ -125,7 +126,7 @@ pub(super) fn restore(trial: &mut StateHarness, backup: &State) {
     assert_eq!(trial.apply(Command::Recover(chunk)), Reply::Done);
 }
 
-fn put(collection: Collection, id: &str, text: &str) -> DocumentOp {
+fn put_op(collection: Collection, id: &str, text: &str) -> DocumentOp {
     DocumentOp::Put { document: Box::new(Document::new(collection, id, text.into())), cas: None }
 }
 
@@ -133,11 +134,11 @@ pub(super) fn ca(name: &str) -> AgentCa {
     AgentCa { certificate: name.to_owned(), private_key: name.to_owned() }
 }
 
-fn site(name: &str) -> DocumentOp {
-    trust_datacenter(name, String::new())
+fn trust_site_op(name: &str) -> DocumentOp {
+    trust_datacenter_op(name, String::new())
 }
 
-fn remove_site(name: &str) -> DocumentOp {
+fn remove_site_op(name: &str) -> DocumentOp {
     DocumentOp::Delete { collection: Collection::Authority, id: format!("site/{name}"), cas: None }
 }
 

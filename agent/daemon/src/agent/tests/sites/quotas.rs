@@ -47,7 +47,7 @@ async fn a_hub_disconnects_a_site_that_sends_an_oversized_request() {
 }
 
 #[tokio::test]
-async fn large_messages_are_rejected_only_for_the_site_whose_buffers_are_full() {
+async fn a_large_message_is_rejected_with_status_429_only_for_the_site_whose_buffers_are_full() {
     let (hub, invitation) = start_hub(false).await;
     let (full, other) = (RawSite::join(&hub, &invitation, "a").await, RawSite::join(&hub, &invitation, "b").await);
     let policy = json!({"Rules": r#"key "large" { policy = "read" }"#});
@@ -81,7 +81,7 @@ async fn all_sites_share_128_mib_of_buffers() {
     );
 }
 
-/// A hub that lets all sites reach each other, and a site that responds to no request.
+/// Starts a hub that lets all sites reach each other, and joins a site that never responds to requests on its own.
 async fn hub_with_a_silent_site() -> (SecuredServer, Invitation, RawSite) {
     let (hub, invitation) = start_hub(false).await;
     let policy = json!({"To": {"name": "*"}, "Rules": r#"key "a" { policy = "read" }"#});
@@ -101,8 +101,8 @@ async fn fill_forwarding_quota(from: &RawSite, silent: &RawSite) -> Vec<Box<dyn 
     streams
 }
 
-/// Sends one more request to the silent site, and returns the response status. The site responds if the hub forwards
-/// this request.
+/// Sends one more request to the silent site, and returns the response status. If the hub forwards the request, this
+/// function makes the silent site respond to it.
 async fn send_extra_request_to_silent_site(from: &RawSite, silent: &RawSite) -> u16 {
     let respond = async {
         silent.respond_to_hub_request(&[]).await;
@@ -135,7 +135,7 @@ async fn a_hub_forwards_at_most_64_concurrent_requests_from_each_site() {
 }
 
 #[tokio::test]
-async fn the_hubs_own_requests_are_exempt_from_the_limit_of_512_requests_to_a_site() {
+async fn the_hub_itself_is_exempt_from_the_limit_of_512_concurrent_requests_to_a_site() {
     let (hub, invitation, silent) = hub_with_a_silent_site().await;
     let mut open = Vec::new();
     for number in 0..8 {

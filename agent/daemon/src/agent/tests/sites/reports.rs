@@ -18,7 +18,7 @@ async fn open_report_stream(site: &RawSite) -> Box<dyn Stream> {
     stream
 }
 
-async fn send(stream: &mut Box<dyn Stream>, request: u64, old: &Report, new: &Report) {
+async fn send_report_delta(stream: &mut Box<dyn Stream>, request: u64, old: &Report, new: &Report) {
     write(stream, &ReportUpdate { request, delta: Delta::between(old, new) }, &[]).await.unwrap();
 }
 
@@ -29,7 +29,8 @@ async fn site_reports_are_sanitized_throttled_and_limited() {
     let (mut stream, mut changes) = (open_report_stream(&site).await, fleet.site_changes());
     let started = tokio::time::Instant::now();
     for applied in 1..=31 {
-        send(&mut stream, applied, &empty, &Report { applied, ..report_with_failing_check("a\x1b[2J") }).await;
+        send_report_delta(&mut stream, applied, &empty, &Report { applied, ..report_with_failing_check("a\x1b[2J") })
+            .await;
     }
     changes.wait_for(|_| fleet.report("shop").is_some_and(|stored| stored.report.applied == 31)).await.unwrap();
     assert!(started.elapsed() >= Duration::from_secs(4), "a burst of 30, then one in 5 seconds");
@@ -38,7 +39,7 @@ async fn site_reports_are_sanitized_throttled_and_limited() {
 
     let respond = async {
         let request = split_message(&read(&mut stream).await.unwrap()).unwrap().0;
-        send(&mut stream, request, &expected, &empty).await;
+        send_report_delta(&mut stream, request, &expected, &empty).await;
     };
     assert_eq!(tokio::join!(fleet.refresh_report("shop"), respond).0, Ok(Arc::new(empty.clone())));
     assert_eq!(fleet.refresh_report("nowhere").await, Err(RefreshError::Offline));
@@ -50,7 +51,7 @@ async fn site_reports_are_sanitized_throttled_and_limited() {
     ] {
         let site = RawSite::join(&hub, &invitation, name).await;
         let mut stream = open_report_stream(&site).await;
-        send(&mut stream, 0, old, new).await;
+        send_report_delta(&mut stream, 0, old, new).await;
         assert!(site.uplink.closed().await.contains("the site's report"), "{name}");
         assert_eq!(fleet.report(name), None);
     }
@@ -63,7 +64,7 @@ async fn a_log_streamed_from_a_site_is_served_as_plain_text_and_cut_off_at_16_mi
     let endless = async {
         let mut stream = site.uplink.accept_stream().await.unwrap();
         let headers = vec![("content-type".to_owned(), "text/html".to_owned())];
-        write::<ReplyStart>(&mut stream, &(0, 200, headers, None), &[]).await.unwrap();
+        write::<HttpReplyHead>(&mut stream, &(0, 200, headers, None), &[]).await.unwrap();
         while stream.write_all(&[0x1b; 1 << 16]).await.is_ok() {}
     };
     let reading = async {

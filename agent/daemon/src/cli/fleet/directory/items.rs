@@ -23,7 +23,7 @@ use super::syntax::{Block, LineError, error, labeled_blocks, list_elements, unkn
 use super::tree::Tree;
 use super::values::read_value_rule;
 
-/// A plugin file or a release, and its signature.
+/// A blob and its optional signature. The blob is a plugin file or a release.
 type SignedBlob = (BlobRef, Option<BlobRef>);
 
 /// The content of all items.
@@ -31,7 +31,8 @@ type SignedBlob = (BlobRef, Option<BlobRef>);
 pub(super) struct Contents {
     blobs: BTreeMap<BlobRef, Vec<u8>>,
     bytes: u64,
-    /// The plugin file and its release, cached by path, so that many blocks can name the same large plugin.
+    /// A cache of each plugin file and its release, keyed by path. With this cache, a large plugin is read only once,
+    /// even if many blocks name it.
     plugins: BTreeMap<String, (SignedBlob, Option<SignedBlob>)>,
     pub(super) releases: Releases,
 }
@@ -41,8 +42,8 @@ impl Contents {
         self.blobs.get(blob).map(Vec::as_slice)
     }
 
-    /// Stores an item's content and returns its reference. Content beyond the size limit of a revision is dropped,
-    /// because the directory will be rejected.
+    /// Stores an item's content and returns its reference. Once the stored content exceeds the size limit of a
+    /// revision, further content is dropped, because the directory will be rejected anyway.
     fn add(&mut self, content: Vec<u8>) -> BlobRef {
         let blob = BlobRef::of(&content);
         if self.bytes <= REVISION_BYTES_MAX && self.blobs.insert(blob, content).is_none() {
@@ -111,14 +112,14 @@ impl<'a> AssignmentDraft<'a> {
     /// Reads one field of the assignment.
     pub(super) fn read(&mut self, name: &str, node: Node) {
         match name {
-            "keys" => self.read_labeled(node, "keys", AssignmentDraft::read_keys_block),
-            "policy" => self.read_labeled(node, "policy", AssignmentDraft::read_policy_block),
-            "values" => self.read_labeled(node, "values", AssignmentDraft::read_values_block),
+            "keys" => self.read_labeled_blocks(node, "keys", AssignmentDraft::read_keys_block),
+            "policy" => self.read_labeled_blocks(node, "policy", AssignmentDraft::read_policy_block),
+            "values" => self.read_labeled_blocks(node, "values", AssignmentDraft::read_values_block),
             "release" => {
                 let result = self.read_release_field(node);
                 self.errors.extend(result.err());
             }
-            "plugin" | "plugins" => self.read_labeled(node, "plugin", AssignmentDraft::read_plugin_block),
+            "plugin" | "plugins" => self.read_labeled_blocks(node, "plugin", AssignmentDraft::read_plugin_block),
             "service" | "services" => self.read_definitions(node, ItemKind::Service),
             "check" | "checks" => self.read_definitions(node, ItemKind::Check),
             "template" | "templates" => self.read_definitions(node, ItemKind::Template),
@@ -129,7 +130,12 @@ impl<'a> AssignmentDraft<'a> {
         }
     }
 
-    fn read_labeled(&mut self, node: Node, what: &str, read: fn(&mut Self, &str, Block) -> Result<(), LineError>) {
+    fn read_labeled_blocks(
+        &mut self,
+        node: Node,
+        what: &str,
+        read: fn(&mut Self, &str, Block) -> Result<(), LineError>,
+    ) {
         for (name, block) in labeled_blocks(node, what).map_err(|error| self.errors.push(error)).unwrap_or_default() {
             if let Err(LineError { line, message }) = read(self, &name, block) {
                 self.errors.push(error(line, format!("{what} {name:?}: {message}")));
@@ -234,7 +240,7 @@ impl<'a> AssignmentDraft<'a> {
         }
     }
 
-    /// Stores a `values` block as a key. All blocks of an assignment share the key's prefix.
+    /// Stores a `values` block as a key. The keys of all `values` blocks in an assignment share one prefix item.
     fn read_values_block(&mut self, name: &str, block: Block) -> Result<(), LineError> {
         let line = block.line;
         if !is_valid_name(name) {
@@ -316,7 +322,8 @@ impl<'a> AssignmentDraft<'a> {
         self.insert_content(kind, &summary.name, parsed, block.line)?;
         self.warnings.extend(summary.warnings.iter().map(|warning| block.to_line_error(warning)));
         self.plugin_uses.extend(summary.plugins.into_iter().map(|plugin| (block.line, plugin)));
-        // A name from a placeholder is a sample value here, and does not appear in the text.
+        // Record only the policy names that appear literally in the template. A name that comes from a placeholder is
+        // only a sample value at this point.
         let text = definition.body["contents"].as_str().unwrap_or_default();
         let is_written = |name: &String| ['"', '`'].iter().any(|quote| text.contains(&format!("{quote}{name}{quote}")));
         self.policy_uses.extend(summary.policies.into_iter().filter(is_written).map(|policy| (block.line, policy)));
@@ -355,8 +362,8 @@ impl<'a> AssignmentDraft<'a> {
         Ok((plugin, release))
     }
 
-    /// Reads a file and its `.sig` file. If the file is a release, `component` is the plugin component that it belongs
-    /// to.
+    /// Reads a file and its `.sig` file. If the file is a release, `component` identifies the plugin component of that
+    /// release.
     fn read_signed_file(&mut self, path: &str, component: Option<BlobRef>) -> Result<SignedBlob, String> {
         let (file, beside) = (self.tree.read(path, item_bytes_max(ItemKind::PluginFile))?, format!("{path}.sig"));
         let signature =
@@ -365,7 +372,8 @@ impl<'a> AssignmentDraft<'a> {
         content::check_plugin_file(&file, signature.as_deref(), component.map(|blob| blob.digest), &[])
             .map_err(|reason| format!("{path}: {reason}"))?;
         Host::check_file_name(path.as_ref(), &file).map_err(|error| format!("{path}: {error}"))?;
-        // Compiling would take seconds. Reading the sections is enough to find a truncated file.
+        // Parse the component's sections instead of compiling it, which would take seconds. Parsing is enough to detect
+        // a truncated file.
         if component.is_none() && !Host::is_compiled(&file) {
             let damage = wasmparser::Parser::new(0).parse_all(&file).find_map(Result::err);
             damage.map_or(Ok(()), |error| Err(format!("{path}: the component is damaged: {error}")))?;

@@ -106,7 +106,8 @@ impl Directory {
             ))
         }));
         warnings.sort();
-        // An invalid policy block has its own error.
+        // Look for unknown policies only if there are no other errors, because an invalid policy block has already been
+        // reported.
         if errors.is_empty() {
             errors.extend(unknown_policy_errors(&revision, &policy_uses));
         }
@@ -121,7 +122,7 @@ impl Directory {
         self.contents.get(blob)
     }
 
-    /// The downloads of the assigned releases.
+    /// The downloadable files of the assigned releases, each with its local path.
     pub fn release_files(&self) -> &BTreeMap<BlobRef, PathBuf> {
         &self.contents.releases.files
     }
@@ -139,7 +140,7 @@ impl Directory {
         check(&self.revision, sites).into_iter().chain(self.value_violations(sites)).map(diagnose).collect()
     }
 
-    /// Returns one violation for each reason why an item cannot be expanded, and names the sites.
+    /// Returns one violation for each reason why an item cannot be expanded. Each violation names the affected sites.
     fn value_violations(&self, sites: &Sites) -> Vec<Violation> {
         let mut groups = BTreeMap::<_, BTreeSet<&str>>::new();
         for (name, labels) in sites {
@@ -183,9 +184,9 @@ struct Reader {
     blocks: BTreeMap<(Tier, String), (Assignment, AssignmentLocations)>,
     errors: Vec<Diagnostic>,
     warnings: Vec<Diagnostic>,
-    /// The plugins that checks and templates name.
+    /// The plugin names that appear in checks and templates, each with its location.
     plugin_uses: Vec<(Location, String)>,
-    /// The policies for which templates render tokens.
+    /// The policy names that templates pass to `policyToken`, each with its location.
     policy_uses: Vec<(Location, String)>,
     scripts: BTreeSet<Script>,
     contents: Contents,

@@ -28,9 +28,9 @@ pub(super) struct Release {
 /// The releases of a fleet directory.
 #[derive(Default)]
 pub(super) struct Releases {
-    /// The result for each path, so that many blocks can name the same release.
+    /// The result of reading each release path, cached because many blocks can name the same release.
     by_path: BTreeMap<String, Result<Release, String>>,
-    /// The downloads of all releases.
+    /// The downloadable files of all releases, each with its local path.
     pub(super) files: BTreeMap<BlobRef, PathBuf>,
 }
 
@@ -43,7 +43,8 @@ pub(super) fn release_paths(node: Node) -> Result<Vec<String>, LineError> {
     paths.ok_or_else(|| error(line, "release must be the path of a release directory, or a list of two such paths"))
 }
 
-/// Whether a file is the manifest of a release, valid or not, and therefore neither configuration nor a key.
+/// Whether a file is a release manifest, even an invalid one. Such a file is treated neither as configuration nor as a
+/// key.
 pub(super) fn is_release_file(tree: &Tree, path: &str) -> bool {
     let read = || serde_json::from_slice::<Value>(&tree.read(path, SIGNED_RELEASE_BYTES_MAX as u64).ok()?).ok();
     path.rsplit('/').next() == Some(RELEASE_FILE)

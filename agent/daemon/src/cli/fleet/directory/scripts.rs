@@ -1,6 +1,7 @@
 //! Finds the scripts of the checks in a definition, and moves script files into the checks' `config`.
 //!
-//! Placeholders are never replaced in a script. JavaScript has its own meaning for `${`, and a label would become code.
+//! Placeholders are never replaced in a script, because JavaScript has its own meaning for `${`, and because a
+//! substituted label value would run as code.
 
 use agent_compat::hcl::outline::{Content, Node};
 use agent_core::fleet::desired::ItemKind;
@@ -25,7 +26,7 @@ pub struct Script {
 }
 
 impl Script {
-    /// Locates a syntax error in the fleet directory.
+    /// Converts a syntax error in this script to a diagnostic with a location in the fleet directory.
     pub fn diagnostic(&self, SyntaxError { line, message }: SyntaxError) -> Diagnostic {
         match line {
             Some(line) if self.location.line == 0 => self.location.at(line).diagnostic(message),
@@ -74,7 +75,7 @@ impl<'a> ScriptReader<'a> {
 
     fn read_check(&mut self, check: &mut Fields) -> Result<(), LineError> {
         let file = check.iter().position(|(name, _)| name.eq_ignore_ascii_case("source"));
-        let file = file.map(|position| self.attach_file(check.remove(position).1, check)).transpose()?;
+        let file = file.map(|position| self.inline_script_file(check.remove(position).1, check)).transpose()?;
         let uses_script_plugin = field(check, "plugin").and_then(text_of).is_some_and(|name| name == PLUGIN_NAME);
         let Some(source) = config_of(check).and_then(|config| field(config, "source")) else { return Ok(()) };
         let line = source.line;
@@ -92,7 +93,7 @@ impl<'a> ScriptReader<'a> {
     }
 
     /// Sets a check's `config.source` to the text of the file that `path` names. Returns the location of that file.
-    fn attach_file(&self, mut path: Node, check: &mut Fields) -> Result<Location, LineError> {
+    fn inline_script_file(&self, mut path: Node, check: &mut Fields) -> Result<Location, LineError> {
         let line = path.line;
         let path = text_of(&mut path).ok_or_else(|| error(line, "source must be a string in quotes"))?;
         if field(check, "plugin").is_none() {
@@ -136,7 +137,7 @@ fn config_of(check: &mut Fields) -> Option<&mut Fields> {
     blocks_in(field(check, "config")?).pop()
 }
 
-/// Doubles the dollar signs before each brace, so that expansion restores the text.
+/// Doubles the dollar signs before each opening brace, so that placeholder expansion yields the original text.
 fn escape_placeholders(text: &str) -> String {
     let escape = |part: &str| match part.strip_suffix('{') {
         Some(before) => format!("{before}{}{{", &before[before.trim_end_matches('$').len()..]),

@@ -110,7 +110,7 @@ impl Block {
                 _ => scope = found.into_iter().flat_map(|(_, node)| fields_of(node)).collect(),
             }
         }
-        // Some of Consul's messages are lists with several lines.
+        // Join the message into one line, because some of Consul's messages are multi-line lists.
         error(line, message.split_whitespace().collect::<Vec<_>>().join(" "))
     }
 }

@@ -179,7 +179,7 @@ fn an_error_that_involves_two_files_names_both_locations() {
 }
 
 #[test]
-fn paths_and_links_stay_inside_the_directory() {
+fn a_source_path_or_symlink_cannot_escape_the_fleet_directory() {
     let outside = temp_dir_with_files(&[("secret", b"x")]);
     let secret = outside.path().join("secret");
     let with_source = |source: &str, target: &Path| {
@@ -225,7 +225,7 @@ fn site_definition(directory: &Directory, kind: ItemKind, name: &str) -> Value {
 }
 
 #[test]
-fn a_script_file_becomes_the_source_in_the_config_of_its_check() {
+fn the_text_of_a_script_file_is_stored_in_the_source_field_of_the_check_config() {
     let fleet = br#"assignment "all" {
         check { name = "a" plugin = "script" interval = "1s" source = "a.js" config = { limit = 5 } }
         service { name = "b" checks = [{ plugin = "script" interval = "1s" source = "a.js" }] }
@@ -239,7 +239,7 @@ fn a_script_file_becomes_the_source_in_the_config_of_its_check() {
 }
 
 #[test]
-fn placeholders_are_replaced_in_the_config_of_a_script_but_not_in_its_text() {
+fn placeholders_are_expanded_in_script_config_but_not_in_script_source() {
     let script = "passing(`${site} $${price} $$${a}{ ${secret:b}`)";
     let fleet = br#"assignment "all" {
         expand = true
@@ -272,7 +272,7 @@ fn a_check_with_an_unusable_script_file_is_rejected() {
 }
 
 #[test]
-fn a_template_can_render_a_token_only_for_a_policy_that_is_named_and_defined() {
+fn the_policy_token_function_requires_the_quoted_name_of_a_defined_policy() {
     for (action, expected) in [
         ("policyToken `pos`", None),
         ("policyToken `${label.role}`", None),
@@ -305,7 +305,7 @@ fn write_release(root: &TempDir, name: &str, manifest: &Manifest, keys: &[Signin
 }
 
 #[test]
-fn a_release_field_yields_a_key_for_each_part_and_other_releases_are_ignored() {
+fn each_part_of_an_assigned_release_is_stored_as_a_key_and_unassigned_releases_are_ignored() {
     let fleet = br#"
         assignment "all" { release = "releases/0.8.1" }
         site "shop" { release = ["binary", "fragment/"] }"#;

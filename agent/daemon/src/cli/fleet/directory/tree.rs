@@ -16,7 +16,8 @@ const ENTRIES_MAX: usize = 100_000;
 /// The maximum depth of subdirectories. The limit also ends a loop of symbolic links.
 const DEPTH_MAX: usize = 24;
 
-/// The files that Windows creates in directories by itself. It hides them with an attribute instead of a leading dot.
+/// The files that Windows creates automatically in directories. Windows hides them with an attribute instead of a
+/// leading dot.
 const WINDOWS_METADATA_FILES: [&str; 2] = ["Thumbs.db", "desktop.ini"];
 
 /// The root of a fleet directory. All other paths are relative to it.
@@ -67,7 +68,7 @@ impl Tree {
         Ok(resolved)
     }
 
-    /// The real path of a regular file. Opening a FIFO would block.
+    /// Returns the real path of a regular file. Rejects other file types, because opening a FIFO would block.
     pub(super) fn regular_file(&self, path: &str) -> Result<PathBuf, String> {
         Some(self.resolve(path)?).filter(|file| file.is_file()).ok_or_else(|| format!("{path} is not a regular file"))
     }

@@ -13,9 +13,9 @@ pub(super) fn read_value_rule(mut block: Block) -> Result<ValueRule, LineError> 
     let rule = ValueRule {
         checks: take_field(&mut block, "checks", patterns, RuleError::Patterns("checks"))?.unwrap_or_default(),
         metrics: take_field(&mut block, "metrics", patterns, RuleError::Patterns("metrics"))?.unwrap_or_default(),
-        interval_seconds: take_field(&mut block, "interval", whole_seconds, RuleError::Interval)?
+        interval_seconds: take_field(&mut block, "interval", decode_whole_seconds, RuleError::Interval)?
             .unwrap_or(default.interval_seconds),
-        megabytes_per_month: take_field(&mut block, "megabytes_per_month", whole_number, RuleError::Budget)?
+        megabytes_per_month: take_field(&mut block, "megabytes_per_month", decode_whole_number, RuleError::Budget)?
             .unwrap_or(default.megabytes_per_month),
     };
     let line = block.line;
@@ -42,11 +42,11 @@ fn patterns(value: Value) -> Option<Vec<String>> {
     serde_json::from_value::<Vec<String>>(value).ok().filter(|patterns| !patterns.is_empty())
 }
 
-fn whole_seconds(value: Value) -> Option<u32> {
+fn decode_whole_seconds(value: Value) -> Option<u32> {
     let nanoseconds = duration::parse(value.as_str()?).ok().filter(|time| time % duration::SECOND == 0)?;
     u32::try_from(nanoseconds / duration::SECOND).ok()
 }
 
-fn whole_number(value: Value) -> Option<u32> {
+fn decode_whole_number(value: Value) -> Option<u32> {
     u32::try_from(value.as_u64()?).ok()
 }

@@ -1,8 +1,9 @@
 //! The layout of a plugin in a registry: a CNCF Wasm OCI artifact, with the component as its only layer.
 //!
-//! Other tools reject a Wasm artifact with more layers, so the release is a second artifact. An annotation on the
-//! plugin's manifest holds the release's digest, so the plugin's digest pins the release too. Each layer has its
-//! signature and its file name in annotations. Other tools find the release as a referrer of the plugin.
+//! Other tools reject a Wasm artifact with more than one layer, so the plugin's release is a second artifact. An
+//! annotation on the plugin's manifest holds the release's digest, so the plugin's digest also pins the release. Each
+//! layer has annotations for its signature and its file name. The release is attached to the plugin as an OCI referrer,
+//! so that other tools can find it.
 
 use std::collections::BTreeMap;
 
@@ -73,7 +74,7 @@ impl Descriptor {
 pub(super) struct Published {
     /// The digest of the plugin's manifest.
     pub(super) digest: Digest,
-    /// Why the release is not a referrer of the plugin. `plugin pull` works nevertheless.
+    /// The error, if the release could not be made a referrer of the plugin. `plugin pull` works despite such an error.
     pub(super) referrer_error: Option<String>,
 }
 
@@ -124,7 +125,7 @@ pub(super) async fn upload(
 ) -> Result<Published, String> {
     let (mut annotations, mut release) = (Annotations::new(), None);
     if let Some(file) = &package.release {
-        // The tag protects the release from the registry's garbage collection.
+        // Give the release its own tag, which protects it from the registry's garbage collection.
         let (tag, name) = (format!("sha256-{}.release", file.digest.hex()), release_path(name));
         let manifest = upload_artifact(registry, &tag, &RELEASE, b"{}", (&name, file), Annotations::new()).await?;
         annotations.insert(RELEASE_ANNOTATION.to_owned(), manifest.digest.clone());

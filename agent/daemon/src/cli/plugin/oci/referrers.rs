@@ -1,7 +1,8 @@
 //! Makes one artifact a referrer of another, so that tools such as `oras copy -r` copy both.
 //!
-//! A referrer names its subject by digest. The plugin's manifest already names the release by digest, so the release
-//! cannot name the plugin. The referrer is therefore an index that has the plugin as its subject and lists the release.
+//! An OCI referrer contains the digest of its subject. The release cannot contain the plugin's digest, because the
+//! plugin's manifest already contains the release's digest. The referrer is therefore a separate index that has the
+//! plugin as its subject and lists the release.
 
 use serde_json::{Value, json};
 
@@ -32,8 +33,8 @@ pub(super) async fn attach(
     add_to_referrers_tag(registry, &subject.digest.replace(':', "-"), referrer).await
 }
 
-/// For a registry without the referrers API, clients list the referrers in an index whose tag is the subject's digest.
-/// The entries of other clients, such as signatures, are kept.
+/// Adds `referrer` to the index that is tagged with the subject's digest. Clients use this index if the registry lacks
+/// the referrers API. Entries from other clients, such as signatures, are kept.
 async fn add_to_referrers_tag(registry: &mut Registry, tag: &str, referrer: Value) -> Result<(), String> {
     let mut index = match registry.download_index(tag).await? {
         Some(bytes) => serde_json::from_slice(&bytes).unwrap_or_default(),

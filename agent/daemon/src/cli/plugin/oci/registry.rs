@@ -110,8 +110,8 @@ impl Registry {
         Ok(Some(self.require_success(response, "download the list of referrers")?.body))
     }
 
-    /// Uploads a manifest or an index under a tag or its digest. Returns whether the registry has recorded it as a
-    /// referrer of its subject.
+    /// Uploads a manifest or an index under a tag or under its digest. Returns whether the registry has processed the
+    /// upload's `subject` field, and so recorded the upload as a referrer.
     pub(super) async fn put_manifest(
         &mut self,
         reference: &str,

@@ -15,22 +15,23 @@ use super::sockets::Exchange;
 /// The maximum value of `runs`.
 const RUNS_MAX: u32 = 100;
 
-/// The relative difference up to which two metric values are equal. It allows for values that were 32-bit floats.
-const TOLERANCE: f64 = 1e-6;
+/// The maximum relative difference between two metric values that count as equal. The tolerance allows for the rounding
+/// error of 32-bit floats.
+const METRIC_RELATIVE_TOLERANCE: f64 = 1e-6;
 
 const KEYS: &[&str] =
     &["kind", "config", "runs", "http", "tcp", "udp", "directories", "template", "instance", "keys", "expect"];
 
 /// A result whose error is a message for the test's author.
-pub(super) type Parsed<T> = Result<T, Box<dyn Error>>;
+pub(super) type ParseResult<T> = Result<T, Box<dyn Error>>;
 
 /// One `test` block.
 pub(super) struct Case {
     pub(super) name: String,
-    /// The kind of plugin; empty for the plugin's first kind.
+    /// The kind of plugin to test. If empty, the test uses the first kind that the plugin implements.
     pub(super) kind: String,
     pub(super) config: Value,
-    /// How often the plugin runs. The last run is judged.
+    /// How many times the plugin runs. Only the last run is compared with `expect`.
     pub(super) runs: u32,
     pub(super) http: Vec<DeclaredResponse>,
     pub(super) tcp: Vec<Exchange>,
@@ -44,13 +45,13 @@ pub(super) struct Case {
 /// An `expect` block.
 pub(super) struct Expectation {
     status: String,
-    /// A part of the output.
+    /// Text that the output must contain.
     output: String,
     metrics: BTreeMap<String, f64>,
 }
 
 /// Parses a file of tests. Relative paths start at `directory`, which must be absolute.
-pub(super) fn parse_file(text: &str, directory: &Path) -> Parsed<Vec<Case>> {
+pub(super) fn parse_file(text: &str, directory: &Path) -> ParseResult<Vec<Case>> {
     let document = Value::Object(agent_compat::hcl::parse_keeping_repeated_keys(text)?);
     let blocks = open(&document, &["test"])?.list("test", "block")?;
     let mut cases = Vec::new();
@@ -64,7 +65,7 @@ pub(super) fn parse_file(text: &str, directory: &Path) -> Parsed<Vec<Case>> {
 }
 
 /// Opens a block that may contain only the `known` keys.
-pub(super) fn open<'a>(block: &'a Value, known: &[&str]) -> Parsed<Fields<'a>> {
+pub(super) fn open<'a>(block: &'a Value, known: &[&str]) -> ParseResult<Fields<'a>> {
     Fields::open(block, known, Source::File, "block").map_err(|error| match error {
         DecodeError::UnknownKey(key) => format!("unknown key {key}; valid keys are {}", known.join(", ")).into(),
         other => other.into(),
@@ -72,18 +73,22 @@ pub(super) fn open<'a>(block: &'a Value, known: &[&str]) -> Parsed<Fields<'a>> {
 }
 
 /// Parses all blocks of the type `key`.
-pub(super) fn parse_blocks<T>(fields: &Fields<'_>, key: &str, parse: fn(&Value) -> Parsed<T>) -> Parsed<Vec<T>> {
+pub(super) fn parse_blocks<T>(
+    fields: &Fields<'_>,
+    key: &str,
+    parse: fn(&Value) -> ParseResult<T>,
+) -> ParseResult<Vec<T>> {
     let blocks = fields.list(key, "block")?.iter();
     blocks.map(|block| parse(block).map_err(|error| format!("{key}: {error}").into())).collect()
 }
 
 /// Reads a string that must not be empty.
-pub(super) fn required(fields: &Fields<'_>, key: &str) -> Parsed<String> {
+pub(super) fn required(fields: &Fields<'_>, key: &str) -> ParseResult<String> {
     Some(fields.string(key)?).filter(|text| !text.is_empty()).ok_or_else(|| format!("{key} is missing").into())
 }
 
 impl Case {
-    fn parse(name: &str, block: &Value, directory: &Path) -> Parsed<Case> {
+    fn parse(name: &str, block: &Value, directory: &Path) -> ParseResult<Case> {
         let fields = open(block, KEYS)?;
         let runs = if fields.get("runs").is_some() { fields.count("runs")? } else { 1 };
         if !(1..=RUNS_MAX).contains(&runs) {
@@ -110,7 +115,7 @@ impl Case {
 }
 
 impl Expectation {
-    fn parse(block: &Value) -> Parsed<Expectation> {
+    fn parse(block: &Value) -> ParseResult<Expectation> {
         let fields = open(block, &["status", "output", "metrics"])?;
         let status = fields.string("status")?;
         if !["passing", "warning", "critical"].contains(&status.as_str()) {
@@ -137,7 +142,8 @@ impl Expectation {
             let values: Vec<f64> = series.map(|metric| metric.value).collect();
             if values.is_empty() {
                 found.push(format!("The metric {name} is missing."));
-            } else if !values.iter().any(|value| (value - expected).abs() <= expected.abs() * TOLERANCE) {
+            } else if !values.iter().any(|value| (value - expected).abs() <= expected.abs() * METRIC_RELATIVE_TOLERANCE)
+            {
                 let values: Vec<String> = values.iter().map(f64::to_string).collect();
                 found.push(format!("The metric {name} is {}, not {expected}.", values.join(" and ")));
             }
@@ -151,14 +157,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tests_keep_the_order_of_the_file() {
+    fn test_blocks_are_returned_in_file_order() {
         let text = r#"test "b" { expect { status = "passing" } } test "a" { expect { status = "warning" } }"#;
         let names: Vec<_> = parse_file(text, Path::new("/")).unwrap().into_iter().map(|case| case.name).collect();
         assert_eq!(names, ["b", "a"]);
     }
 
     #[test]
-    fn an_error_names_the_test_and_the_key() {
+    fn a_parse_error_includes_the_test_name_and_the_invalid_key() {
         for (body, message) in [
             ("", "expect: status must be"),
             ("expct {}", "unknown key expct; valid keys are kind, "),

@@ -1,4 +1,5 @@
-//! The `instance` blocks and `keys` of a test, which are the catalog that a renderer reads.
+//! The catalog that a renderer reads during a test. The test declares this catalog in its `instance` blocks and its
+//! `keys` field.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,7 +7,7 @@ use agent_api::definition::Fields;
 use agent_wasm::catalog::{Catalog, CatalogFuture, Entry, Health, Instance, Node};
 use serde_json::Value;
 
-use super::case::{Parsed, open, parse_blocks, required};
+use super::case::{ParseResult, open, parse_blocks, required};
 use super::{DATACENTER, NODE};
 
 /// The declared data. Every datacenter has the same data.
@@ -18,14 +19,14 @@ pub(super) struct DeclaredCatalog {
 
 impl DeclaredCatalog {
     /// Reads the catalog from the fields of a `test` block.
-    pub(super) fn parse(test: &Fields<'_>) -> Parsed<DeclaredCatalog> {
+    pub(super) fn parse(test: &Fields<'_>) -> ParseResult<DeclaredCatalog> {
         let mut instances = parse_blocks(test, "instance", parse_instance)?;
         instances.sort_by(|a, b| (&a.node.name, &a.id).cmp(&(&b.node.name, &b.id)));
         Ok(DeclaredCatalog { instances, keys: test.string_map("keys")? })
     }
 }
 
-fn parse_instance(block: &Value) -> Parsed<Instance> {
+fn parse_instance(block: &Value) -> ParseResult<Instance> {
     let fields = open(block, &["service", "id", "node", "address", "port", "tags", "meta", "status"])?;
     let string_or = |key: &str, default: &str| {
         fields.string(key).map(|text| if text.is_empty() { default.to_owned() } else { text })

@@ -9,10 +9,10 @@ use hyper::{Request, Response, StatusCode};
 use serde_json::Value;
 use url::Url;
 
-use super::case::{Parsed, open, required};
+use super::case::{ParseResult, open, required};
 
 /// The maximum number of unexpected requests that are reported per test.
-const UNEXPECTED_MAX: usize = 8;
+const UNEXPECTED_REQUESTS_MAX: usize = 8;
 
 /// An `http` block: a request and its response.
 #[derive(Clone)]
@@ -20,7 +20,7 @@ pub(super) struct DeclaredResponse {
     /// The request's method; empty for any method.
     method: String,
     url: Url,
-    /// A part of the request's body.
+    /// Text that the request's body must contain.
     request: String,
     /// `None` if the server refuses the connection.
     response: Option<Response<Bytes>>,
@@ -28,7 +28,7 @@ pub(super) struct DeclaredResponse {
 }
 
 impl DeclaredResponse {
-    pub(super) fn parse(block: &Value) -> Parsed<DeclaredResponse> {
+    pub(super) fn parse(block: &Value) -> ParseResult<DeclaredResponse> {
         let fields = open(block, &["url", "method", "request", "status", "headers", "body", "refuse"])?;
         let url = Url::parse(&required(&fields, "url")?).ok().filter(|url| matches!(url.scheme(), "http" | "https"));
         let mut response = Response::new(Bytes::from(fields.string("body")?));
@@ -72,7 +72,8 @@ impl HttpServers {
         *self.state() = State { declared: declared.to_vec(), unexpected: Vec::new() };
     }
 
-    /// Returns a sentence for each request that had no response, and for each response that was not requested.
+    /// Returns an error message for each request that matched no `http` block, and for each `http` block that was never
+    /// used.
     pub(super) fn finish_test(&self) -> Vec<String> {
         let State { declared, unexpected } = std::mem::take(&mut *self.state());
         let unused = declared.into_iter().filter(|response| !response.is_used);
@@ -86,12 +87,13 @@ impl HttpServers {
 }
 
 impl HttpResponder for HttpServers {
-    /// Uses the matching blocks in order, and then repeats the last one.
+    /// Responds with the first unused `http` block that matches the request. Once all matching blocks have been used,
+    /// repeats the last one.
     fn respond(&self, request: &Request<Bytes>) -> Option<Response<Bytes>> {
         let State { declared, unexpected } = &mut *self.state();
         let matching = declared.iter_mut().filter(|response| response.matches(request));
         let Some(chosen) = matching.reduce(|earlier, later| if earlier.is_used { later } else { earlier }) else {
-            if unexpected.len() < UNEXPECTED_MAX {
+            if unexpected.len() < UNEXPECTED_REQUESTS_MAX {
                 let (method, url, body) = (request.method(), request.uri(), super::excerpt(request.body()));
                 unexpected.push(format!("No http block matches the request {method} {url} with the body {body}."));
             }

@@ -1,8 +1,9 @@
 //! `plugin test`: runs a plugin against the responses that a file declares, and compares the results with the file's
 //! expectations.
 //!
-//! The plugin runs in the agent's sandbox and reaches no network. [`http`] answers requests in this process, [`sockets`]
-//! serves TCP and UDP on loopback, and [`catalog`] has a renderer's data. No host name resolves.
+//! The plugin runs in the same sandbox as in an agent, and has no access to the real network. [`http`] answers requests
+//! in this process, [`sockets`] serves TCP and UDP on loopback, and [`catalog`] provides a renderer's data. Every host
+//! name lookup fails.
 
 mod case;
 mod catalog;
@@ -32,7 +33,7 @@ use sockets::Peers;
 /// The flags of `plugin test`.
 pub const FLAGS: &[FlagSpec] = &[MEMORY_FLAG, CPU_FLAG, WALL_FLAG, PLUGIN_DIR_FLAG, watch::FLAG];
 
-/// The file of tests if the command names none.
+/// The test file that is used if the command line names no file.
 const DEFAULT_FILE: &str = "tests.hcl";
 
 /// The datacenter and node that notifiers and renderers are told about.
@@ -59,7 +60,8 @@ pub fn test(call: &mut Invocation) -> Result<(), Failure> {
 struct Runner {
     http: Arc<HttpServers>,
     limits: Limits,
-    /// The number of tests that have started. It identifies a test's saved state, so that no two tests share one.
+    /// The number of tests that have started. The number identifies a test's saved state, so that no two tests share
+    /// state.
     started: u64,
 }
 
@@ -95,7 +97,7 @@ impl Runner {
     fn load(&self, component: Vec<u8>) -> Result<Plugin, String> {
         super::block_on(async {
             let host = super::start_host(Arc::new(NoLookup)).await?;
-            host.answer_http_with(self.http.clone());
+            host.set_http_responder(self.http.clone());
             host.load_trusted(component).await.map_err(|error| error.to_string())
         })
     }
@@ -110,7 +112,7 @@ impl Runner {
         let (network, directories) = (peers.grants(), case.directories.clone());
         self.http.start_test(&case.http);
         self.started += 1;
-        let attempt = Attempt {
+        let attempt = TestRun {
             plugin,
             case,
             grants: Grants { network, directories, state: true, ..Grants::default() },
@@ -122,10 +124,11 @@ impl Runner {
             attempt.run(world).await?;
         }
         let (mut outcome, denied) = attempt.run(world).await?;
-        outcome.output = peers.to_declared(&outcome.output);
+        outcome.output = peers.restore_declared_addresses(&outcome.output);
         let unfinished = peers.finish().await;
         let mut problems = [case.expect.differences(&outcome), self.http.finish_test(), unfinished].concat();
-        problems.extend(denied.iter().map(|clause| format!("The plugin {}.", peers.to_declared(clause))));
+        problems
+            .extend(denied.iter().map(|clause| format!("The plugin {}.", peers.restore_declared_addresses(clause))));
         if !problems.is_empty() {
             problems.push(format!("Output: {}", outcome.output));
         }
@@ -134,7 +137,7 @@ impl Runner {
 }
 
 /// A plugin with the settings of one test.
-struct Attempt<'a> {
+struct TestRun<'a> {
     plugin: &'a Plugin,
     case: &'a Case,
     grants: Grants,
@@ -143,10 +146,10 @@ struct Attempt<'a> {
     config: String,
 }
 
-impl Attempt<'_> {
-    /// Runs the plugin once, and returns its result in the form of a check's outcome, with its denied operations.
+impl TestRun<'_> {
+    /// Runs the plugin once. Returns the result as a check outcome, and the operations that were denied during the run.
     async fn run(&self, world: World) -> Result<(CheckOutcome, Vec<String>), String> {
-        let Attempt { plugin, case, grants, limits, subject, config } = self;
+        let TestRun { plugin, case, grants, limits, subject, config } = self;
         match world {
             World::HealthCheck => to_outcome(plugin.check(grants, limits, subject, config).await, |outcome| outcome),
             World::Notifier => {
@@ -168,8 +171,8 @@ impl Attempt<'_> {
     }
 }
 
-/// Converts a run's result. An error that the plugin returns is a critical outcome. A crash or an exceeded limit is an
-/// error, so that it fails even a test that expects a critical outcome.
+/// Converts a run's result to a check outcome. An error that the plugin itself reports becomes a critical outcome. A
+/// crash or an exceeded limit is returned as `Err`, so that the test fails even if it expects a critical outcome.
 fn to_outcome<T>(
     ran: RunReport<Result<T, agent_wasm::Failure>>,
     convert: impl FnOnce(T) -> CheckOutcome,
@@ -194,7 +197,7 @@ fn format_file(file: &File) -> String {
 
 fn read_cases(file: &str) -> Result<Vec<Case>, Failure> {
     let bytes = super::read(file, INPUT_FILE_BYTES_MAX)?;
-    let parse = || -> case::Parsed<Vec<Case>> {
+    let parse = || -> case::ParseResult<Vec<Case>> {
         let path = std::path::absolute(file)?;
         case::parse_file(&agent_compat::text::decode(&bytes)?, path.parent().unwrap_or(Path::new("/")))
     };

@@ -16,19 +16,19 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::task::JoinSet;
 
-use super::case::{Parsed, open, required};
+use super::case::{ParseResult, open, required};
 
 /// The maximum number of bytes that a peer keeps while it waits for a request.
 const RECEIVED_BYTES_MAX: usize = 64 << 10;
 
-/// How long the peers get to read what a plugin sent just before it returned.
-const LAST_READ_WAIT: Duration = Duration::from_millis(200);
+/// How long to wait after a plugin has returned, so that the peers can read the last data that it sent.
+const FINAL_READ_GRACE_PERIOD: Duration = Duration::from_millis(200);
 
 /// A `tcp` or `udp` block: a request and its response.
 #[derive(Clone)]
 pub(super) struct Exchange {
     address: String,
-    /// The bytes that the peer waits for. They may be a part of what the plugin sends.
+    /// The bytes that the peer waits for. They need only occur somewhere in the data that the plugin sends.
     request: Vec<u8>,
     response: Vec<u8>,
     /// Whether a TCP peer closes the connection after the response.
@@ -36,7 +36,7 @@ pub(super) struct Exchange {
 }
 
 impl Exchange {
-    pub(super) fn parse(block: &Value) -> Parsed<Exchange> {
+    pub(super) fn parse(block: &Value) -> ParseResult<Exchange> {
         let fields = open(block, &["address", "request", "request_hex", "response", "response_hex", "close"])?;
         let address = required(&fields, "address")?;
         if !address.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok()) {
@@ -48,7 +48,7 @@ impl Exchange {
 }
 
 /// Reads the bytes of the field `key` or `key_hex`.
-fn text_or_hex(fields: &Fields<'_>, key: &str) -> Parsed<Vec<u8>> {
+fn text_or_hex(fields: &Fields<'_>, key: &str) -> ParseResult<Vec<u8>> {
     let (text, hex) = (fields.string(key)?, fields.string(&format!("{key}_hex"))?);
     if hex.is_empty() {
         return Ok(text.into_bytes());
@@ -77,7 +77,7 @@ impl Dialog {
     }
 
     /// Removes and returns the next exchange if its request has arrived.
-    fn take_due(&mut self) -> Option<Exchange> {
+    fn take_requested_exchange(&mut self) -> Option<Exchange> {
         let request = &self.remaining.front()?.request;
         let end = (request.len()..=self.received.len()).find(|end| self.received[..*end].ends_with(request))?;
         self.received.drain(..end);
@@ -109,7 +109,8 @@ impl Peers {
             started.tasks.spawn_local(serve_tcp(listener, dialog));
         }
         for (declared, dialog) in dialogs_by_address(udp) {
-            // One address in the config must reach both protocols.
+            // If TCP is declared for the same address, reuse its port, because one address in the config must serve
+            // both protocols.
             let tcp_port = started.peers.iter().find(|peer| peer.declared == declared).map(|peer| peer.local.port());
             let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, tcp_port.unwrap_or(0))).await?;
             started.peers.push(Peer { declared, local: socket.local_addr()?, dialog: Rc::clone(&dialog) });
@@ -129,7 +130,7 @@ impl Peers {
     }
 
     /// The reverse of [`Peers::to_local`].
-    pub(super) fn to_declared(&self, text: &str) -> String {
+    pub(super) fn restore_declared_addresses(&self, text: &str) -> String {
         let replace = |text: String, peer: &Peer| replace_address(&text, &peer.local.to_string(), &peer.declared);
         self.peers.iter().fold(text.to_owned(), replace)
     }
@@ -137,7 +138,7 @@ impl Peers {
     /// Returns a sentence for each peer that still waits for a request.
     pub(super) async fn finish(&self) -> Vec<String> {
         if self.peers.iter().any(|peer| !peer.dialog.borrow().remaining.is_empty()) {
-            tokio::time::sleep(LAST_READ_WAIT).await;
+            tokio::time::sleep(FINAL_READ_GRACE_PERIOD).await;
         }
         let describe = |peer: &Peer| {
             let dialog = peer.dialog.borrow();
@@ -174,22 +175,23 @@ fn dialogs_by_address(exchanges: &[Exchange]) -> BTreeMap<String, Rc<RefCell<Dia
     dialogs
 }
 
-/// Serves one connection after another. Each continues the dialog where the previous one ended.
+/// Serves connections one at a time. Each connection continues the dialog where the previous connection ended.
 async fn serve_tcp(listener: TcpListener, dialog: Rc<RefCell<Dialog>>) -> io::Result<()> {
     loop {
         let (mut stream, _) = listener.accept().await?;
         // An error means that the plugin has closed the connection.
-        if converse(&mut stream, &dialog).await.is_ok() {
-            // Closing a socket with unread data would reset the connection, and could discard the response.
+        if play_dialog(&mut stream, &dialog).await.is_ok() {
+            // Drain the socket, because closing it with unread data would reset the connection and could discard the
+            // response.
             spawn(async move { tokio::io::copy(&mut stream, &mut tokio::io::sink()).await });
         }
     }
 }
 
-async fn converse(stream: &mut TcpStream, dialog: &RefCell<Dialog>) -> io::Result<()> {
+async fn play_dialog(stream: &mut TcpStream, dialog: &RefCell<Dialog>) -> io::Result<()> {
     let mut buffer = [0; 4096];
     while !dialog.borrow().remaining.is_empty() {
-        let due = dialog.borrow_mut().take_due();
+        let due = dialog.borrow_mut().take_requested_exchange();
         match due {
             Some(exchange) => {
                 stream.write_all(&exchange.response).await?;
@@ -206,13 +208,13 @@ async fn converse(stream: &mut TcpStream, dialog: &RefCell<Dialog>) -> io::Resul
     stream.shutdown().await
 }
 
-/// Answers each datagram that contains the next request. An empty response sends nothing.
+/// Answers each datagram that contains the next expected request. Sends nothing if the declared response is empty.
 async fn serve_udp(socket: UdpSocket, dialog: Rc<RefCell<Dialog>>) -> io::Result<()> {
     let mut buffer = vec![0; RECEIVED_BYTES_MAX];
     loop {
         let (length, sender) = socket.recv_from(&mut buffer).await?;
         dialog.borrow_mut().received = buffer[..length].to_vec();
-        let due = dialog.borrow_mut().take_due();
+        let due = dialog.borrow_mut().take_requested_exchange();
         if let Some(exchange) = due.filter(|exchange| !exchange.response.is_empty()) {
             socket.send_to(&exchange.response, sender).await?;
         }
@@ -226,17 +228,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_is_not_replaced_inside_a_longer_one() {
+    fn an_address_is_not_replaced_inside_a_longer_address() {
         assert_eq!(replace_address("db:1 db:10 mydb:1 \"db:1\"", "db:1", "X"), "X db:10 mydb:1 \"X\"");
     }
 
     #[test]
-    fn a_request_may_arrive_in_parts_or_together_with_the_next_one() {
+    fn an_expected_request_is_recognized_regardless_of_how_the_bytes_are_split_across_reads() {
         let exchange = |hex| Exchange::parse(&json!({"address": "a:1", "request_hex": hex})).unwrap();
         let mut dialog = Dialog { remaining: [exchange("01 02"), exchange("ff")].into(), received: Vec::new() };
         dialog.receive(&[0, 1]);
-        assert!(dialog.take_due().is_none());
+        assert!(dialog.take_requested_exchange().is_none());
         dialog.receive(&[2, 0xff]);
-        assert!(dialog.take_due().is_some() && dialog.take_due().is_some());
+        assert!(dialog.take_requested_exchange().is_some() && dialog.take_requested_exchange().is_some());
     }
 }

@@ -1,8 +1,8 @@
 //! `/v1/site/NAME/agent/logs` and `doctor`: a site's leader collects the diagnostics of its nodes for the hub.
 //!
 //! Client agents accept no connections, so each node that sets `fleet.allow_diagnostics` keeps one request open at the
-//! leader ([`node`]). The leader answers that request with a query, and the node's next request carries the reply.
-//! The messages are in [`agent_core::fleet::diagnostics`].
+//! leader (see [`node`]). The leader sends a diagnostic query as the response to that request, and the node sends its
+//! reply in its next request. The messages are in [`agent_core::fleet::diagnostics`].
 
 pub(crate) mod node;
 mod queue;
@@ -23,13 +23,14 @@ use hyper::StatusCode;
 
 pub use queue::Diagnostics;
 
-use super::node_values::is_server_without_values;
+use super::node_values::is_server_too_old_for_node_values;
 use crate::{Api, ServerApi};
 
 /// The endpoints below `/v1/site/NAME/agent/`.
 pub(super) const ENDPOINTS: [&str; 2] = ["logs", "doctor"];
 
-/// The path of those endpoints on a site connection. It is not a route, so only a hub reaches it.
+/// The path prefix of the diagnostics endpoints on a site connection. No HTTP route has this prefix, so only a hub can
+/// reach these endpoints.
 pub(super) const SITE_PATH_PREFIX: &str = "/v1/internal/site/diagnostics/";
 
 const DEFAULT_MAX_AGE: &str = "1h";
@@ -51,8 +52,8 @@ enum NodeError {
     TooOld,
 }
 
-/// Serves, on a site's leader, a request that the hub forwarded. The caller's permissions apply even if ACLs are
-/// disabled here.
+/// Serves a request that the hub forwarded to this site's leader. The caller's permissions apply even if ACLs are
+/// disabled at the site.
 pub(super) async fn collect(api: &Arc<ServerApi>, request: &mut Request) -> Result<Response, ApiError> {
     let authorizer = crate::identify::resolve_authorizer(api, request.authorizer.token()).await?;
     request.authorizer = authorizer;
@@ -82,10 +83,12 @@ fn parse_subject(request: &Request) -> Result<Subject, ApiError> {
     }
 }
 
-/// Returns the selected nodes that the caller may know of, at least one, each with its gossip member if it has one.
+/// Returns the selected nodes that are visible to the caller, each with its gossip member, if any. The list is never
+/// empty.
 fn select_nodes(api: &ServerApi, request: &Request) -> Result<Vec<(String, Option<Member>)>, ApiError> {
     let (state, roster) = (api.store.snapshot(), api.gossip.roster());
-    // After a restart, gossip knows nothing of the agents that have not returned.
+    // Start with the agents in the catalog. After a restart, the gossip member list lacks the agents that have not
+    // rejoined.
     let agents = state.nodes.iter().filter(|(folded, _)| state.checks.find(folded, SERF_HEALTH).is_some());
     let mut nodes: BTreeMap<String, (String, Option<Member>)> =
         agents.map(|(_, node)| (fold_case(&node.name), (node.name.clone(), None))).collect();
@@ -125,22 +128,24 @@ async fn diagnose_node(
         return NodeDiagnostics { node: name, ..NodeDiagnostics::from_error(NodeError::Denied) };
     }
     let bytes_max = query.bytes_max;
-    // Query even a failed member, because its gossip may be the very problem.
+    // Query even a failed member, because the problem may be only with its gossip.
     let reply = match name == api.identity.node_name {
         true => Ok(Box::pin(node::answer(&Api::Server(Arc::clone(api)), query)).await),
         false => api.diagnostics.query_node(&name, query).await,
     };
-    let reply = reply.unwrap_or_else(|error| NodeDiagnostics::from_error(explain_silence(api, member.as_ref(), error)));
+    let reply =
+        reply.unwrap_or_else(|error| NodeDiagnostics::from_error(explain_missing_reply(api, member.as_ref(), error)));
     let tag = |key: &str| member.as_ref().and_then(|member| member.profile.tags.get(key)).unwrap_or("").to_owned();
     let mut diagnostics = NodeDiagnostics { node: name, version: tag("lictor"), release: tag("release"), ..reply };
     diagnostics.shrink_to(bytes_max);
     diagnostics
 }
 
-/// Replaces the error of a node that sent no reply with its cause, if gossip shows one.
-fn explain_silence(api: &ServerApi, member: Option<&Member>, error: NodeError) -> NodeError {
+/// Returns the error for a node that sent no reply: the cause if gossip shows one, or else `error`.
+fn explain_missing_reply(api: &ServerApi, member: Option<&Member>, error: NodeError) -> NodeError {
     let Some(member) = member.filter(|member| member.status != Status::Failed) else { return NodeError::Failed };
     let level = member.profile.tags.get(LEVEL_TAG).and_then(|text| text.parse::<Level>().ok());
-    let is_too_old = level < Some(SAFE_ROLLOUTS) || api.gossip.roster().members.iter().any(is_server_without_values);
+    let is_too_old =
+        level < Some(SAFE_ROLLOUTS) || api.gossip.roster().members.iter().any(is_server_too_old_for_node_values);
     if is_too_old { NodeError::TooOld } else { error }
 }

@@ -1,6 +1,8 @@
-//! The request that a node keeps open for its leader's diagnostic queries, and the node's answers.
+//! A node that sets `fleet.allow_diagnostics` keeps a request open to receive diagnostic queries from its leader. This
+//! module sends and serves that request, and answers the queries.
 //!
-//! A node authenticates as it does for its status, so it receives only its own queries and replies only for itself.
+//! A node authenticates in the same way as for its status requests, so it receives only its own queries and can reply
+//! only for itself.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +22,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::NodeError;
 use crate::fleet::site::node_status::{StatusError, authorize_node};
-use crate::fleet::site::node_values::is_server_without_values;
+use crate::fleet::site::node_values::is_server_too_old_for_node_values;
 use crate::{Api, ServerApi};
 
 /// The size limit for the payload of a request, in bytes. The payload is empty, or a query's ID and its reply as JSON.
@@ -91,13 +93,13 @@ pub(super) async fn answer(api: &Api, Query { subject, limits, bytes_max, .. }: 
 /// Sends the reply to the previous query, if any, and waits for the next query.
 async fn poll(api: &Api, reply: Bytes) -> PollResult {
     let mut roster = api.gossip.roster();
-    while roster.members.iter().any(is_server_without_values) {
+    while roster.members.iter().any(is_server_too_old_for_node_values) {
         roster = api.gossip.roster_changed(roster.version).await;
     }
     drop(roster);
     let (node, token) = (&api.identity.node_name, api.access.token(TokenUse::Agent));
     let servers = match api {
-        Api::Server(server) => return hold_at_leader(server, node, &token, reply, false).await,
+        Api::Server(server) => return long_poll_at_leader(server, node, &token, reply, false).await,
         Api::Client(client) => &client.servers,
     };
     let head =
@@ -123,11 +125,17 @@ pub(crate) async fn receive(
     if payload.len() > PAYLOAD_BYTES_MAX {
         return Err(StatusError::Malformed);
     }
-    hold_at_leader(api, node, token, payload, is_forwarded).await
+    long_poll_at_leader(api, node, token, payload, is_forwarded).await
 }
 
 /// Passes a node's request to the leader. Returns when there is a query for the node, or when the leader changes.
-async fn hold_at_leader(api: &ServerApi, node: &str, token: &str, payload: Bytes, is_forwarded: bool) -> PollResult {
+async fn long_poll_at_leader(
+    api: &ServerApi,
+    node: &str,
+    token: &str,
+    payload: Bytes,
+    is_forwarded: bool,
+) -> PollResult {
     let leadership = api.consensus.leadership();
     let next_query = async {
         if leadership.is_self {
@@ -146,7 +154,7 @@ async fn hold_at_leader(api: &ServerApi, node: &str, token: &str, payload: Bytes
     };
     tokio::select! {
         biased;
-        _ = api.consensus.leadership_changed(&leadership) => Ok(Vec::new()),
+        _ = api.consensus.wait_for_leadership_change(&leadership) => Ok(Vec::new()),
         result = next_query => result,
     }
 }

@@ -15,14 +15,15 @@ const REQUESTS_MAX: usize = 4;
 /// How long a query waits for a node that has no open request.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The further time for the node's reply. `doctor` needs 3 s if a server is down, and the hub waits 10 s in total.
+/// The additional time to wait for the node's reply. `doctor` needs 3 s if a server is down, and the hub waits 10 s in
+/// total.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An agent's state for `lictor site logs` and `lictor site doctor`.
 pub struct Diagnostics {
     /// The setting `fleet.allow_diagnostics`.
     pub(super) is_allowed: watch::Sender<bool>,
-    /// One permit for each request from a hub, which also bounds `pending`.
+    /// Each request from a hub holds one permit. This limit also bounds the length of `pending`.
     pub(super) requests: Semaphore,
     /// The queries without a reply, oldest first.
     pending: Mutex<Vec<PendingQuery>>,
@@ -60,7 +61,8 @@ impl Diagnostics {
         if let Ok(Ok(reply)) = timeout(DELIVERY_TIMEOUT, &mut rx).await {
             return Ok(reply);
         }
-        // The node may also be busy with another caller's query.
+        // Keep waiting if any query was delivered to the node, because the node may be busy with another caller's
+        // query.
         let is_working = self.lock_pending().iter().any(|pending| pending.node == node && pending.is_delivered);
         match timeout(if is_working { REPLY_TIMEOUT } else { Duration::ZERO }, rx).await {
             Ok(Ok(reply)) => Ok(reply),
@@ -69,14 +71,15 @@ impl Diagnostics {
         }
     }
 
-    /// Waits for a query for a node. The query stays pending until its reply, because this request may be a dead one.
+    /// Waits until there is a query for `node`, and returns the query. The query stays pending until the node replies,
+    /// because the node's connection may be dead, in which case the query must be delivered again.
     pub(super) async fn next_query(&self, node: &str) -> Query {
         let mut added = self.added.subscribe();
         loop {
             if let Some(query) = self.deliver(node) {
                 return query;
             }
-            // The sender lives as long as `self`.
+            // Ignore the result: `changed` cannot fail, because the sender lives as long as `self`.
             let _ = added.changed().await;
         }
     }
@@ -85,7 +88,7 @@ impl Diagnostics {
     pub(super) fn accept_reply(&self, node: &str, id: u64, reply: NodeDiagnostics) {
         let mut queries = self.lock_pending();
         if let Some(position) = queries.iter().position(|pending| pending.node == node && pending.query.id == id) {
-            // The caller may have stopped waiting.
+            // Ignore a send error, because the query's caller may have stopped waiting.
             let _ = queries.remove(position).reply.send(reply);
         }
     }

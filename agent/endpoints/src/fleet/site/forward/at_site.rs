@@ -12,14 +12,14 @@ use agent_runtime::env::Stream;
 use tokio::time::timeout;
 
 use crate::ServerApi;
-use crate::audit::forward::{Ends, ForwardRecord};
+use crate::audit::forward::{ForwardRecord, ForwardSide};
 
 /// The connect timeout for each address of the target.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Serves a hub's request until the connection ends, or until a reload forbids it.
+/// Serves a hub's request until the connection ends, or until a configuration reload forbids the connection.
 pub(crate) async fn serve_hub(api: Arc<ServerApi>, hub: String, request: ForwardRequest, mut remote: Box<dyn Stream>) {
-    let record = ForwardRecord::new(&api, Ends::AtSite { hub: &hub }, &request);
+    let record = ForwardRecord::new(&api, ForwardSide::AtSite { hub: &hub }, &request);
     let (target, slot) = match connect(&api, &hub, &request).await {
         Ok(connected) => connected,
         Err(refusal) => {
@@ -30,7 +30,7 @@ pub(crate) async fn serve_hub(api: Arc<ServerApi>, hub: String, request: Forward
     write_reply(&mut remote, Ok(())).await;
     let revoked = async {
         let mut policy = api.fleet.forward_policy();
-        // An error means that the agent is stopping.
+        // Ignore the result. An error means that the agent is stopping, which also ends the connection.
         drop(policy.wait_for(|policy| !policy.lists(&request.target) || !is_managed_by(&api, &hub)).await);
     };
     record.relay(slot, remote, target, revoked).await;

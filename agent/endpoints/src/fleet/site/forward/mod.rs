@@ -5,7 +5,8 @@
 //!                            (optional)                    at_hub.rs                        at_site.rs
 //! ```
 //!
-//! The route accepts no forwarded HTTP request, so sites, peers and other datacenters cannot reach it.
+//! The route rejects HTTP requests that another agent has forwarded, so sites, peers and other datacenters cannot use
+//! it.
 
 pub(crate) mod at_hub;
 pub(crate) mod at_site;
@@ -15,7 +16,7 @@ use std::sync::Arc;
 use agent_cluster::client::RetryPolicy;
 use agent_cluster::rpc::CallError;
 use agent_cluster::rpc::frame::ProxyAddress;
-use agent_cluster::rpc::tunnel::{ForwardOrder, TunnelTarget};
+use agent_cluster::rpc::tunnel::{PortForwardRequest, TunnelTarget};
 use agent_cluster::wan::fleet::forward::read_reply;
 use agent_core::fleet::forward::{Refusal, TIME_LIMIT_DEFAULT, Target, UPGRADE_PROTOCOL, parse_time_limit};
 use agent_http::message::request::UpgradeHandler;
@@ -45,7 +46,7 @@ async fn forward(api: &Api, request: &Request) -> Result<Response, ApiError> {
             let time_limit = order.time_limit;
             let mut server = open_through_server(agent, order, token).await?;
             Box::new(move |mut client: Box<dyn Stream>| -> BoxFuture<'static, ()> {
-                // The server records how the connection ended.
+                // Ignore the result, because the server records how the connection ended.
                 Box::pin(async move { drop(timeout(time_limit, copy_bidirectional(&mut client, &mut server)).await) })
             })
         }
@@ -57,10 +58,10 @@ async fn forward(api: &Api, request: &Request) -> Result<Response, ApiError> {
     Ok(response)
 }
 
-fn decode_order(request: &Request) -> Result<ForwardOrder, ApiError> {
+fn decode_order(request: &Request) -> Result<PortForwardRequest, ApiError> {
     let target = request.parameter("address").unwrap_or_default().parse::<Target>();
     let time_limit = request.parameter("time-limit").map_or(Ok(TIME_LIMIT_DEFAULT), parse_time_limit);
-    Ok(ForwardOrder {
+    Ok(PortForwardRequest {
         site: request.path_after_pattern().to_ascii_lowercase(),
         target: target.map_err(ApiError::bad_request)?,
         time_limit: time_limit.map_err(ApiError::bad_request)?,
@@ -68,13 +69,17 @@ fn decode_order(request: &Request) -> Result<ForwardOrder, ApiError> {
     })
 }
 
-async fn open_through_server(api: &ClientApi, order: ForwardOrder, token: &str) -> Result<Box<dyn Stream>, ApiError> {
+async fn open_through_server(
+    api: &ClientApi,
+    order: PortForwardRequest,
+    token: &str,
+) -> Result<Box<dyn Stream>, ApiError> {
     let target = &TunnelTarget::Forward(order);
     let credential = &ProxyAddress { service: "".into(), host: "".into(), port: 0, token: token.into() };
     let open = |server| async move {
         match api.servers.pool.tunnel(server, target, credential).await {
             Ok(stream) => Ok(Some(stream)),
-            // A server of version 0.7 closes the connection, which is no reason to avoid that server.
+            // A server of version 0.7 closes the connection. Do not count that as a failure of the server.
             Err(CallError::Lost(_)) => Ok(None),
             Err(error) => Err(error),
         }
