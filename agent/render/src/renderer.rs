@@ -189,7 +189,11 @@ impl Renderer {
         for (dependency, was_read) in touched {
             match (was_read, self.readers.contains_key(&dependency)) {
                 (false, true) => step.watch.push(dependency),
-                (true, false) => step.forget.push(dependency),
+                (true, false) => {
+                    // The value is kept until the end of the step, because the caller would not send it again.
+                    self.facts.remove(&dependency);
+                    step.forget.push(dependency);
+                }
                 (true, true) | (false, false) => {}
             }
         }
@@ -216,7 +220,6 @@ impl Renderer {
                 readers.retain(|reader| *reader != place);
                 if readers.is_empty() {
                     self.readers.remove(gone);
-                    self.facts.remove(gone);
                 }
             }
         }
@@ -269,6 +272,41 @@ mod tests {
             renderer.step_guarded(at_second(0), &FakeHost, |place| (place == 1).then_some(())).rendered.len()
         };
         assert_eq!(["", "first", "second"].map(&mut rendered), [0, 1, 0]);
+    }
+
+    #[test]
+    fn a_value_is_kept_if_one_template_stops_reading_it_and_another_starts_in_the_same_step() {
+        let sources = [
+            r#"{{ if eq (key "owner") "0" }}{{ key "a" }}{{ end }}"#,
+            r#"{{ if eq (key "owner") "1" }}{{ key "a" }}{{ end }}"#,
+        ];
+        let mut renderer = renderer(&sources, None);
+        step(&mut renderer, at_second(0));
+        renderer.set_dependency_value(&key("owner"), Value::from("0"));
+        step(&mut renderer, at_second(0));
+        renderer.set_dependency_value(&key("a"), Value::from("value"));
+        assert_eq!(step(&mut renderer, at_second(0)).0, ["0:value"]);
+
+        for (owner, expected) in [("1", ["0:", "1:value"]), ("0", ["0:value", "1:"])] {
+            renderer.set_dependency_value(&key("owner"), Value::from(owner));
+            let (rendered, watched, forgotten) = step(&mut renderer, at_second(0));
+            assert_eq!(rendered, expected);
+            assert_eq!((watched.as_str(), forgotten.as_str()), ("", ""));
+        }
+    }
+
+    #[test]
+    fn a_value_is_discarded_when_no_template_reads_it() {
+        let mut renderer = renderer(&[r#"{{ key (key "name") }}"#], None);
+        let mut set = |path: &str, value: &str| {
+            renderer.set_dependency_value(&key(path), Value::from(value));
+            step(&mut renderer, at_second(0))
+        };
+        set("name", "ignored before the first step");
+        set("name", "a");
+        assert_eq!(set("a", "old").0, ["0:old"]);
+        assert_eq!(set("name", "b"), (Vec::new(), "kv.get(b)".into(), "kv.get(a)".into()));
+        assert_eq!(set("name", "a"), (Vec::new(), "kv.get(a)".into(), "kv.get(b)".into()));
     }
 
     fn key(path: &str) -> Dependency {
