@@ -35,7 +35,8 @@ pub struct Target {
 /// Writes `text` to the target. Returns whether the file changed.
 ///
 /// # Errors
-/// A file operation failed. The message includes the path. The previous file is left in place.
+/// A file operation failed. The message includes the path. The previous file is left in place, unless it is
+/// bind-mounted: such a file is overwritten, and may be incomplete until a later write succeeds.
 pub fn write(target: &Target, text: &[u8]) -> Result<bool, String> {
     match stage(target, text)? {
         Some(staged) => staged.install().map(|()| true),
@@ -140,7 +141,7 @@ impl StagedFile {
         match fs::rename(&self.beside, &self.path) {
             // A bind-mounted file, as in a container, can only be overwritten in place.
             Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
-                fs::copy(&self.beside, &self.path).map(drop).map_err(said)?;
+                fs::copy(&self.beside, &self.path).and_then(|_| File::open(&self.path)?.sync_all()).map_err(said)?;
             }
             done => done.map_err(said)?,
         }
