@@ -298,9 +298,11 @@ impl Fleet {
         stream: &Arc<ReportRequestCounters>,
     ) -> Option<()> {
         let record = self.site(name)?;
-        let are_labels_known =
-            self.report(name).is_some_and(|previous| previous.labels_if_same_items(report).is_some());
-        let items = if are_labels_known || report.details.bundle.is_empty() {
+        let are_labels_known = || {
+            let previous = self.reports.current(&self.deps.store.snapshot(), name, &record);
+            previous.is_some_and(|previous| previous.labels_if_same_items(report).is_some())
+        };
+        let items = if report.details.bundle.is_empty() || are_labels_known() {
             None
         } else {
             self.items_digest(name, &record, report.applied).await

@@ -148,15 +148,27 @@ impl BundleCache {
         name: &str,
         site: Arc<Site>,
     ) -> Option<BundleSource> {
-        let (index, _decoding) = (revision_index(state, id), self.decoding.lock().await);
+        let index = revision_index(state, id);
         let decoded = match self.cached_revision(id, index) {
             Some(decoded) => decoded,
-            None => {
-                let (size, state) = (state.revision_header(id).map_or(0, |header| header.manifest.size), state.clone());
-                self.cache_revision(index, run_cpu_work(size, move || state.revision(id)).await?)
-            }
+            None => self.decode_revision_once(state, id, index).await?,
         };
         decoded.expansion_error(name, &site).is_none().then_some(BundleSource { decoded, site })
+    }
+
+    /// Decodes and caches a revision. Concurrent callers wait for the first caller, and use its result.
+    async fn decode_revision_once(
+        &self,
+        state: &Arc<State>,
+        id: RevisionId,
+        index: Index,
+    ) -> Option<Arc<DecodedRevision>> {
+        let _decoding = self.decoding.lock().await;
+        if let Some(decoded) = self.cached_revision(id, index) {
+            return Some(decoded);
+        }
+        let (size, state) = (state.revision_header(id).map_or(0, |header| header.manifest.size), state.clone());
+        Some(self.cache_revision(index, run_cpu_work(size, move || state.revision(id)).await?))
     }
 
     /// Returns a revision from the cache, or else decodes it on this thread.

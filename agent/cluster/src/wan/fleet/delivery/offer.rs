@@ -71,6 +71,9 @@ impl Fleet {
     /// Whether a site's maintenance window closed before the site reported that it had applied the offered change. If
     /// the change keeps the same revision, it counts as not applied, because a report cannot show such a change.
     pub(super) fn has_offer_expired(&self, site: &str, offered: &StreamOfferState) -> bool {
+        if !self.has_windows() {
+            return false;
+        }
         let (Some(from), Some(record)) = (offered.changed_from, self.site(site)) else { return false };
         let Some(targets) = self.current_targets(&self.deps.store.snapshot()) else { return false };
         let to = offered.version.revision;
