@@ -9,7 +9,7 @@ pub struct CaList {
     /// The current CA, followed by the former CAs from newest to oldest.
     #[serde(rename = "CAs")]
     pub cas: Vec<CaView>,
-    /// The agents that are in the catalog but have no key recorded on the servers.
+    /// The agents that are in the catalog, but for which the servers have not recorded a key.
     pub unrecorded_nodes: Vec<String>,
 }
 

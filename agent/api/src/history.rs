@@ -24,7 +24,7 @@ pub struct EventView {
     pub accessor: String,
     /// The revision that the event is about.
     pub revision: Option<RevisionId>,
-    /// The details of an event about the whole fleet. They may quote an operator or a site.
+    /// The details of the event, if the event concerns the whole fleet. The text may quote an operator or a site.
     pub text: String,
     /// The sites that the event is about, oldest first.
     pub sites: Vec<EventSite>,

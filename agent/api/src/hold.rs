@@ -12,7 +12,7 @@ use crate::site::{Labels, SiteStatus};
 pub struct HoldView {
     /// When the hub was restored.
     pub since: String,
-    /// The backup's stable revision, which all sites get if an operator confirms it.
+    /// The backup's stable revision. If an operator confirms this revision, all sites receive it.
     pub stable: RevisionId,
     /// The revision whose rollout was active in the backup. The restore canceled that rollout.
     pub canceled: Option<RevisionId>,
@@ -33,7 +33,8 @@ pub struct HeldSite {
     /// How the site is affected if an operator confirms the backup's stable revision: `changes`, `unchanged` or
     /// `unknown`.
     pub effect: ConfirmEffect,
-    /// The label changes that would give the site back the labels that it had before the hub was restored. An empty
-    /// value removes a label. The hub learns of these changes when the site reconnects.
+    /// The label changes that the site lost when the hub was restored. Applying them returns the site's labels to their
+    /// state before the restore. An empty value removes a label. The hub learns of these changes when the site
+    /// reconnects.
     pub lost_label_changes: Labels,
 }

@@ -37,10 +37,10 @@ pub enum LockError {
     /// The session could not be created.
     #[error("failed to create session: {0}")]
     Session(Error),
-    /// Another request failed.
+    /// A request failed, other than the request that creates the session.
     #[error(transparent)]
     Request(#[from] Error),
-    /// The key exists and is not the expected `lock` or `semaphore`.
+    /// The key exists, but is used for another purpose. The field names the expected use: `lock` or `semaphore`.
     #[error("Existing key does not match {0} use")]
     KeyConflict(&'static str),
     /// The semaphore exists with another limit.
@@ -64,7 +64,7 @@ struct SemaphoreHolders {
     holders: BTreeMap<String, bool>,
 }
 
-/// The outcome of one attempt to acquire.
+/// The outcome of one attempt to acquire the lock.
 enum AcquireOutcome {
     Acquired,
     /// The lock is taken. Another attempt can succeed only after the lock's keys change.

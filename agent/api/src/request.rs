@@ -100,8 +100,8 @@ impl<T> Request<T> {
             let shared = Arc::clone(&shared);
             Box::pin(async move {
                 let (request, call, streams, subscription) = &*shared;
-                // Take the subscription out of the mutex, so that the subscription is dropped if the request fails.
-                // Otherwise, one rejected query would end the shared stream for all queries.
+                // Take the subscription out of the mutex, so that the subscription is dropped if the request fails. If
+                // a rejected query stayed subscribed, it would end the shared stream for all queries.
                 let mut slot = subscription.lock().await;
                 let mut subscription = slot.take();
                 let started = tokio::time::Instant::now();

@@ -86,7 +86,7 @@ pub struct RolloutDetails {
     pub changed: String,
     /// The number of sites whose desired state differs between the two revisions.
     pub affected: u32,
-    /// The position of the current stage in `stages`.
+    /// The index of the current stage in `stages`.
     pub stage: usize,
     /// The stages. Empty if all sites got the revision at once.
     pub stages: Vec<StageDetails>,
@@ -134,7 +134,7 @@ pub struct StageDetails {
     pub name: String,
     /// The number of sites in the stage. For a stage that has not started, the expected number of sites.
     pub sites: u32,
-    /// The sites by condition: `Updating`, `Healthy`, `Unhealthy`, `Silent`, `Failed` and `Untested`.
+    /// The number of sites in each condition: `Updating`, `Healthy`, `Unhealthy`, `Silent`, `Failed` and `Untested`.
     #[serde(flatten)]
     pub counts: StageCounts,
 }

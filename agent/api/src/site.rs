@@ -61,11 +61,12 @@ pub struct SiteDetails {
     pub transport: Option<String>,
     /// The time between the keepalives of an online site; `None` for a site of version 0.7.
     pub keep_alive_seconds: Option<u16>,
-    /// The traffic between the site and the hub in this calendar month (UTC), in both directions and with IP headers.
+    /// The traffic between the site and the hub in this calendar month (UTC). The total includes both directions and
+    /// the IP headers.
     pub bytes_this_month: Option<u64>,
     /// How far the site's clock was ahead of the hub's clock when the site connected.
     pub clock_skew_ms: Option<i64>,
-    /// The address of a second device that has recently presented the same key.
+    /// The address of a second device that has recently presented the same key as the admitted device.
     pub duplicate: Option<SocketAddr>,
     /// The health according to the last report.
     pub health: Health,
@@ -89,7 +90,8 @@ pub struct SiteWindowView {
     pub opens: Option<String>,
     /// Why the window cannot open.
     pub error: Option<String>,
-    /// Whether the site is behind only because the window is closed.
+    /// Whether the site is waiting for the closed window to open, either to receive its desired revision or to restart
+    /// into a release.
     pub waiting: bool,
 }
 
@@ -117,12 +119,12 @@ pub struct ReportDetails {
     pub reverted: Option<RevertedRevision>,
     /// The number of critical checks, excluding checks in maintenance mode.
     pub checks_critical: u32,
-    /// The number of services, including those that are not listed.
+    /// The total number of services, including those that `services` omits.
     pub service_count: u32,
     /// The services, sorted so that those with failing instances come first. `/v1/sites` lists a healthy service only
     /// if the request names it.
     pub services: Vec<ServiceHealth>,
-    /// The number of problems, including those that are not listed.
+    /// The total number of problems, including those that `problems` omits.
     pub problem_count: u32,
     /// The first entries of the list of problems. The list may be truncated; `problem_count` is the total number.
     pub problems: Vec<Problem>,
@@ -150,7 +152,7 @@ pub struct FleetSummary {
     pub revisions: BTreeMap<RevisionId, usize>,
     /// The number of sites by lictor version, for the 20 most common versions.
     pub versions: BTreeMap<String, usize>,
-    /// The number of causes, including those that are not listed.
+    /// The total number of failure causes, including those that `causes` omits.
     pub cause_count: usize,
     /// The 50 causes that affect the most online sites.
     pub causes: Vec<CauseView>,
@@ -193,7 +195,7 @@ pub struct InvitationRequest {
     /// Invites sites.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub site: bool,
-    /// The lifetime; empty for one hour.
+    /// The invitation's lifetime. An empty string selects one hour.
     #[serde(rename = "TTL")]
     pub ttl: String,
     /// The addresses to dial instead of the servers' own addresses.

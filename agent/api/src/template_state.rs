@@ -162,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_template_data_error_is_a_site_problem_if_permission_was_denied_but_not_in_an_outage() {
+    fn a_permission_denial_counts_as_a_site_problem_but_an_outage_does_not() {
         for (fault, expected) in
             [(DataFault::Denied, Some("cause")), (DataFault::Unavailable, None), (DataFault::Vault, None)]
         {

@@ -82,7 +82,7 @@ const FLAGS: &[FlagSpec] = &[
     FlagSpec::bool("watch", "Watch for changes instead of polling."),
 ];
 
-/// Converts the flags to the settings of the same names.
+/// Converts each flag to the confd setting that has the same name.
 fn settings_from_flags(flags: &ParsedFlags) -> Map<String, Value> {
     let named = FLAGS.iter().filter(|spec| !matches!(spec.name, "config-file" | "version") && flags.is_set(spec.name));
     let value = |spec: &FlagSpec| match (spec.takes, spec.repeatable) {

@@ -18,7 +18,7 @@ pub(crate) const EXIT_UNKNOWN: u8 = 3;
 /// The default path of the agent recovery token that `lictor init` writes.
 const AGENT_TOKEN_FILE: &str = "/etc/lictor.d/agent.token";
 
-/// The request timeout. It allows time for the agent's probes, and for a server to resolve the token.
+/// The request timeout. It is long enough for the agent to run its probes and for a server to resolve the ACL token.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) const SKIP: FlagSpec = FlagSpec::value(
@@ -96,7 +96,8 @@ fn print_report(run: &mut Invocation) -> Result<Report, Failure> {
     Ok(report)
 }
 
-/// Returns a client with the host's agent recovery token, unless the user has chosen a token or an agent.
+/// Returns a client that uses this host's agent recovery token. Returns `None` if the user has specified a token or a
+/// non-default agent address, or if the client cannot be set up.
 fn client_with_recovery_token(run: &Invocation) -> Option<Client> {
     let config = client_config_from_flags(&run.flags, run.variable).ok()?;
     if !config.token.is_empty() || config.address != Address::default() {

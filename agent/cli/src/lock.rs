@@ -46,7 +46,7 @@ pub const COMMANDS: &[Command] = &[Command {
     ..COMMAND_DEFAULTS
 }];
 
-/// The time that the child and its descendants have to exit after the lock is lost or a shutdown signal arrives.
+/// How long the child and its descendants may take to exit after the lock is lost or a shutdown signal arrives.
 const CHILD_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// The interval for polling whether the child's descendants have exited, after the child itself has exited.

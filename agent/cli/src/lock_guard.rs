@@ -1,8 +1,9 @@
 //! Stops the child of `lock` if the `lock` process is killed, for example by `kill -9` or the OOM killer.
 //!
-//! A guard process does this: a shell that waits for end of file on a pipe. Only the `lock` process holds the pipe
-//! open. The child normally starts in the shell's process group, so the child is guarded from the start. If `lock` runs
-//! in the foreground of a terminal, the guard instead receives the child's PID after the child has started.
+//! The child is stopped by a guard process, which is a shell that waits for end of file on a pipe. Only the `lock`
+//! process holds the pipe open. The child normally starts in the shell's process group, so the child is guarded from
+//! the start. If `lock` runs in the foreground of a terminal, the guard instead receives the child's PID after the
+//! child has started.
 
 use std::io::{self, Write};
 use std::os::unix::process::CommandExt;
@@ -76,7 +77,7 @@ mod tests {
         let mut program = Command::new("sleep");
         let mut guard = Guard::start(program.arg("1000")).expect("there is a shell");
         let mut child = program.spawn().expect("it can be started");
-        // `set_child` writes to the guard only in the foreground of a terminal.
+        // `set_child` sends the PID to the guard only if this test runs in the foreground of a terminal.
         guard.set_child(&ProcessTree::of(&child).expect("it runs"));
         // Drop the guard to close its pipe, as would happen if this process were killed.
         drop(guard);

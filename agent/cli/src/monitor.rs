@@ -1,4 +1,4 @@
-//! `monitor`: streams the agent's log until either side stops.
+//! `monitor`: streams the agent's log until the command is interrupted or the agent closes the stream.
 
 use std::io::Write;
 

@@ -3,8 +3,8 @@
 use serde::ser::{Serialize, SerializeMap, Serializer};
 use serde_json::Value;
 
-/// A JSON value, and the order in which to serialize its fields. Fields that the order does not list come last, sorted
-/// by name.
+/// A JSON value, and a list of field names that sets the serialization order. Fields that are not in the list come
+/// last, sorted by name.
 pub struct OrderedJson<'a>(pub &'a Value, pub &'a [&'a str]);
 
 impl Serialize for OrderedJson<'_> {

@@ -54,8 +54,8 @@ impl ProcessTree {
         }
     }
 
-    /// Whether all processes have exited, not counting zombies and the guard. Call this method only after the child has
-    /// exited.
+    /// Whether all processes in the tree have exited. Zombies and the guard process are ignored. Call this method only
+    /// after the child has exited.
     pub fn has_ended(&self) -> bool {
         match self {
             ProcessTree::Group(leader) => {

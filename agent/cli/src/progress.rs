@@ -43,7 +43,7 @@ impl Progress {
         *self.phase() = Phase { label, done: 0, total };
     }
 
-    /// Counts finished work. Returns whether the phase is complete.
+    /// Adds `units` to the amount of finished work. Returns whether the phase is complete.
     pub fn advance(&self, units: usize) -> bool {
         let mut phase = self.phase();
         phase.done += units as u64;

@@ -181,7 +181,7 @@ impl<'a> ResultSource<'a> {
         ResultSource { client, plan, query, can_push, is_unable: false, events: None, entries: BTreeMap::new() }
     }
 
-    /// Returns the next result and its index. `seen` is the previous index, or zero.
+    /// Returns the next result and its index. `seen` is the index of the previous result, or zero if there is none.
     async fn next(&mut self, seen: u64) -> Result<(u64, Value), String> {
         if self.can_push && (seen == 0 || self.events.is_none()) {
             self.events = self.client.open_event_stream(self.plan.call()).await?;

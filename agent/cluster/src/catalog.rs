@@ -18,8 +18,9 @@ pub trait Catalog: Send + Sync {
         vec![given.to_owned()]
     }
 
-    /// Reads the records of node `name` and their index. The result is as current as the leader's state. Blocks until
-    /// the records' index exceeds `past`. Returns at once if `past` is ahead of the servers' current index.
+    /// Reads the catalog records of the node `name`, and their index. The result is as current as the leader's state.
+    /// Blocks until the index of the records exceeds the index `past`. Returns at once if `past` is greater than the
+    /// servers' current index.
     fn read<'a>(&'a self, name: &'a str, past: Index) -> BoxFuture<'a, Result<(Index, CatalogNodeRecords), ReadError>>;
 
     /// The number of known cluster members.

@@ -26,11 +26,11 @@ const AGENT_STATUS_PATH_PREFIXES: [&str; 2] = ["/v1/agent/", "/v1/status/"];
 /// Paths that free memory by removing records. `DELETE` requests are treated the same way.
 const MEMORY_FREEING_PATHS: [&str; 2] = ["/v1/catalog/deregister", "/v1/session/destroy/"];
 
-/// The memory limit divided by this number (25% of the limit) is the budget for incomplete request bodies.
+/// The budget for incomplete request bodies is the memory limit divided by this number. The result is 25% of the limit.
 const BODY_BUDGET_DIVISOR: u64 = 4;
 
-/// The memory limit divided by this number (6.25% of the limit) is a threshold for received bytes. Once that many bytes
-/// have arrived, memory is measured immediately.
+/// Memory is measured immediately once the number of received bytes reaches a threshold. The threshold is the memory
+/// limit divided by this number. The result is 6.25% of the limit.
 const MEMORY_CHECK_THRESHOLD_DIVISOR: u64 = 16;
 
 /// The timeout for receiving a request body. The body occupies part of the shared budget while it arrives.

@@ -138,8 +138,8 @@ pub async fn store_peer_info(server: Server<'_>, name: &str, info: PeerInfo) -> 
     Ok(())
 }
 
-/// Returns the stored peering, or a new unsaved one if none exists. The result has an ID and the new metadata. Also
-/// returns the index for the check-and-set.
+/// Returns the stored peering, or a new unsaved peering if none exists, together with the index for a check-and-set.
+/// The returned peering has an ID, and `meta` replaces its metadata unless `meta` is `None`.
 fn stored_or_new_peering(server: Server<'_>, name: &str, meta: Meta) -> (Content<Peer>, Index) {
     let (mut content, index) = match server.read(|state| state.peer(name)) {
         Some(stored) => (stored.content, stored.modify_index),

@@ -207,7 +207,8 @@ impl ReplicatedData {
 }
 
 impl Replication {
-    /// Configures replication of keys by `rules`, and of ACLs and config entries from the named datacenters.
+    /// Configures replication. `rules` selects the keys to replicate. `acl_from` names the source datacenter for ACLs,
+    /// and `entries_from` names the source datacenter for config entries.
     pub fn new(rules: Vec<Rule>, acl_from: Option<&str>, entries_from: Option<&str>) -> Replication {
         let acl = acl_from.map(|datacenter| ReplicatedData::Acl(datacenter.to_owned()));
         let entries = entries_from.map(|datacenter| ReplicatedData::Entries(datacenter.to_owned()));
@@ -370,8 +371,8 @@ impl ReplicationTask {
         Ok(())
     }
 
-    /// Fetches the source's changes after index `from`. Returns the new index, the body, and whether ACLs filtered the
-    /// body. Waits for a change if `blocks` is set and `from` is not zero.
+    /// Fetches the source's changes after index `from`. Returns the new index, the response body, and whether ACLs
+    /// filtered the body. Waits for a change if `blocks` is true and `from` is not zero.
     async fn fetch_changes(&self, deps: &Deps, from: u64, blocks: bool) -> Result<(u64, Bytes, bool), String> {
         let call = self.what.full_fetch_request().with("since", from.to_string());
         let call = if blocks { call.blocking(from, BLOCKING_QUERY_WAIT) } else { call };

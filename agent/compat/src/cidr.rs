@@ -74,8 +74,8 @@ fn network_address(address: IpAddr, prefix: u8) -> IpAddr {
 mod tests {
     use super::*;
 
-    /// Consul 1.8.7 gives the same results. The comparison used Consul's `allow_write_http_from` setting and the local
-    /// host's addresses.
+    /// Consul 1.8.7 gives the same results. This was checked by configuring `allow_write_http_from` in Consul and using
+    /// the local host's addresses.
     #[test]
     fn a_range_contains_the_same_addresses_as_in_go() {
         for (range, address, expected) in [

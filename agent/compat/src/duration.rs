@@ -66,10 +66,10 @@ pub fn parse(text: &str) -> Result<i64, DurationError> {
 
 /// Infers the unit of a bare number that is used as a duration, and returns the length of that unit in nanoseconds.
 ///
-/// Go clients send nanoseconds. An operator who writes `5` or `500` means a larger unit, because no agent setting is
-/// below 1 ms. Numbers below 1,000 are read as seconds, as in Consul's lock delays. Other numbers below 1,000,000 are
-/// read as milliseconds. Rejecting such small numbers would break clients that work with Consul, because Consul accepts
-/// them and lengthens any interval that is too short. The caller reports the inferred unit.
+/// Go clients send nanoseconds. An operator who writes `5` or `500` intends a larger unit, because no agent setting is
+/// below 1 ms. Numbers below 1,000 are read as seconds, as in Consul's lock delays. Numbers from 1,000 up to but
+/// excluding 1,000,000 are read as milliseconds. Consul accepts such small numbers and lengthens any interval that is
+/// too short, so rejecting these numbers would break existing Consul clients. The caller reports the inferred unit.
 #[must_use]
 pub fn infer_unit_ns(number: f64) -> i64 {
     match number.abs() {

@@ -1,8 +1,9 @@
 //! Derives services from a container's published ports, using registrator's labels and environment variables.
 //!
-//! [`Container`] is the Engine API's description. Each published port becomes an ordinary registration body, so all
-//! registrations share one decoder and validator. `SERVICE_80_NAME` applies only to port 80, and `SERVICE_NAME` to all
-//! ports. Unknown attributes become service metadata, except environment variables that look like credentials.
+//! A [`Container`] holds a container's description from the Docker Engine API. Each published port is converted to the
+//! body of an ordinary service registration request, so all registrations use the same decoder and validator.
+//! `SERVICE_80_NAME` applies only to port 80, and `SERVICE_NAME` applies to all ports. Unknown attributes become
+//! service metadata, except environment variables that look like credentials.
 
 mod check_labels;
 
@@ -150,7 +151,7 @@ impl Container {
 
     /// Returns the container's service registrations; empty unless it is running.
     pub fn services(&self, rules: &RegistrationRules) -> Vec<Value> {
-        // Podman reports a paused container as not running.
+        // Check `paused` too, because Podman reports a paused container as not running.
         let is_up = (self.state.running || self.state.paused) && !self.state.restarting;
         let ports = if is_up { self.ports(rules) } else { Vec::new() };
         ports.iter().filter_map(|port| self.service_definition(rules, port, ports.len() > 1)).collect()

@@ -1,8 +1,8 @@
 //! Decides which plugins and templates are disabled at startup, because they were running when the agent crashed.
 //!
-//! The agent keeps a [`CrashRecord`] in a file, and erases the record on a clean exit. If the agent finds a record from
-//! the current boot at startup, it has therefore crashed. A record from an earlier boot indicates a power cut and is
-//! ignored. Times are measured from the boot.
+//! The agent keeps a [`CrashRecord`] in a file, and erases the record on a clean exit. A record that still exists at
+//! startup therefore indicates a crash, if it was written since the host last booted. A record from an earlier boot
+//! indicates a power cut and is ignored. Times are measured from the host's boot.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

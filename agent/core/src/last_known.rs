@@ -25,7 +25,7 @@ const WRITE_DELAY: Duration = Duration::from_secs(60);
 /// The budget for writing lists of service instances.
 const INSTANCE_LIST_WRITE_RATE: Rate = Rate { per_second: 1.0 / 60.0, burst: 100.0 };
 
-/// The kind of a result. Each class has its own size limit. Variants are only appended.
+/// The kind of a result. Each class has its own size limit. Add new variants only at the end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Class {
     /// A result that determines what is allowed: certificates, CA roots, intentions, routes or permissions.
@@ -44,7 +44,8 @@ impl Class {
         }
     }
 
-    /// How long a result without users is kept. The wall clock may be wrong, so only the agent's uptime counts.
+    /// How long a result is kept while it has no users. The period is measured in agent uptime, because the wall clock
+    /// may be wrong.
     fn retention(self) -> Duration {
         match self {
             Class::Restriction | Class::ProxyInstances => Duration::from_secs(10 * 60),
@@ -145,7 +146,7 @@ impl Table {
         }
     }
 
-    /// Adds a user of a result. A result with users neither expires nor is evicted.
+    /// Registers one more user of a result. While a result has users, it does not expire and is not evicted.
     pub fn acquire(&mut self, now: Instant, key: Digest, class: Class) {
         self.entries.entry(key).or_insert_with(|| Entry::new(class, now)).users += 1;
     }
@@ -176,8 +177,9 @@ impl Table {
         if entry.newest.is_some_and(|(revision, index)| order.requested < revision && order.index < index) {
             return true;
         }
-        // If no record was loaded for a restriction, the first response must always replace or remove the restriction's
-        // file. The file may exist but have been unreadable at startup, and the next start could then load it.
+        // If no record was loaded for a `Class::Restriction` result, the first response must always replace or remove
+        // the result's file. The file may exist even though it was unreadable at startup, and the agent could load the
+        // outdated file at its next start.
         let may_have_unread_file =
             entry.class == Class::Restriction && entry.newest.is_none() && entry.record.is_none();
         self.revision.0 += 1;

@@ -137,8 +137,8 @@ impl State {
 }
 
 /// Returns the command that raises the datacenter's feature level. The command has no effect if the level was written
-/// concurrently. This is the only command that may be proposed before the datacenter has reached the level that the
-/// command requires. The leader proposes the level that [`View::next_level`] returns.
+/// concurrently. Every other command must wait until the datacenter has reached that command's required level, but this
+/// command may be proposed earlier. The leader proposes the level that [`View::next_level`] returns.
 pub fn raise_level_command(state: &State, level: Level) -> Command {
     let before = state.document(Collection::Setting, DOCUMENT_ID).value;
     let cas = before.as_ref().map_or(0, |before| before.modify_index);
@@ -180,7 +180,8 @@ mod tests {
             (vec![agent("s1", 1, 0), agent("c1", 1, 1)], Some(1)),
             (vec![agent("s1", 1, 1), agent("c1", 0, 0)], None),
             (vec![agent("s1", 1, 1), agent("s2", 0, 0)], None),
-            // A failed client may never return, but a failed server must apply the log when it does.
+            // A failed client does not block the new level, because the client may never return. A failed server that
+            // lacks the level does block it, because the server must apply the log when it returns.
             (vec![agent("s1", 1, 1), dead_agent("c1", 0, 0)], Some(1)),
             (vec![agent("s1", 1, 1), dead_agent("s2", 0, 0)], None),
             (vec![agent("s1", 1, 1), dead_agent("s2", 1, 0)], Some(1)),

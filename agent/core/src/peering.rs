@@ -292,7 +292,7 @@ impl State {
         all.keys().filter(is_exported).cloned().collect()
     }
 
-    /// The exported service names with the peers that consume them. `*` expands to the registered services.
+    /// Maps each exported service name to the peers that consume the service. `*` expands to the registered services.
     pub fn export_consumers(&self) -> BTreeMap<String, BTreeSet<String>> {
         let entry = Entry::find(self, EXPORTED_SERVICES_ENTRY.0, EXPORTED_SERVICES_ENTRY.1);
         let services = entry.iter().flat_map(|entry| entry.list_field("Services"));

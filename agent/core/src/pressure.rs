@@ -21,8 +21,8 @@ pub enum Level {
 }
 
 impl Level {
-    /// Whether a leader at this level rejects writes that add data. If the leader accepted them, the replicated state
-    /// could grow until the agent reaches the higher shedding levels, at which reads fail. Rejecting the writes also
+    /// Whether a leader at this level rejects writes that add data. If the leader accepted such writes, the replicated
+    /// state could grow until the agent reached the higher shedding levels, where reads fail. Rejecting the writes also
     /// ensures that a restarted server has enough memory to load the state.
     #[must_use]
     pub fn rejects_state_growth(self) -> bool {
@@ -42,9 +42,9 @@ impl Level {
     }
 }
 
-/// Returns the maximum number of connections, and of in-flight requests, for all ingress and API gateways of an agent
-/// combined. The limit is the open file limit divided by 8, but at most 8192. A request to a local service takes 4 file
-/// descriptors, so at least half of the descriptors remain for the rest of the agent.
+/// Returns the limit on connections and on in-flight requests. All ingress and API gateways of an agent share this
+/// limit. It equals the open file limit divided by 8, but is at most 8192. A request to a local service takes 4 file
+/// descriptors, so dividing by 8 leaves at least half of the descriptors for the rest of the agent.
 #[must_use]
 pub fn gateway_clients_max(open_files_max: Option<u64>) -> usize {
     (open_files_max.unwrap_or(u64::MAX) / 8).clamp(1, 8192) as usize
@@ -61,8 +61,8 @@ pub fn accept_pause_fd_threshold(open_files_max: Option<u64>) -> u64 {
 /// The minimum memory limit. With a lower limit, even an idle agent would shed all load.
 pub const MEMORY_LIMIT_BYTES_MIN: u64 = 16 << 20;
 
-/// The cap on the default memory limit, in bytes. If the computed default is higher, the agent has no default limit,
-/// because enforcing a limit costs throughput.
+/// The highest default memory limit that is enforced, in bytes. If the computed default is higher, the agent has no
+/// default limit at all, because enforcing a limit reduces throughput.
 const DEFAULT_MEMORY_LIMIT_BYTES_MAX: u64 = 2 << 30;
 
 /// The memory that the kernel lets the agent use, in bytes.

@@ -21,8 +21,9 @@ pub enum Resource {
     Threads,
 }
 
-/// The check name prefix for shortages. An edge site reports a shortage to its hub as a problem with a check that has
-/// this prefix, because a version 0.7 hub has no separate problem kind for shortages.
+/// The prefix of the check names that represent shortages. A version 0.7 hub has no separate problem kind for
+/// shortages, so an edge site reports a shortage to its hub as a check problem, and gives the check a name with this
+/// prefix.
 pub const CHECK_PREFIX: &str = "shortage:";
 
 impl Resource {

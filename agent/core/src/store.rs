@@ -88,7 +88,7 @@ impl Store {
         self.readiness.store(readiness as u8, Ordering::Release);
     }
 
-    /// Marks the state as [`Readiness::Behind`] and wakes all readers. Otherwise, waiting readers would miss the
+    /// Marks the state as [`Readiness::Behind`] and wakes all readers. A reader that kept waiting would miss the
     /// changes that this server has not applied yet.
     pub fn mark_behind_and_wake_readers(&self) {
         self.reset_readiness(Readiness::Behind);
@@ -146,8 +146,8 @@ impl Store {
     }
 }
 
-/// A future that resolves when a watched topic changes. Any change counts that occurs after the future was created or
-/// after it last resolved.
+/// A future that resolves when a watched topic changes. The future detects every change since it was created or since
+/// it last resolved.
 ///
 /// It can be awaited again after resolving (`(&mut watch).await`). It stays registered until dropped, and remembers
 /// changes that occur while it is not being polled.

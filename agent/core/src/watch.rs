@@ -90,8 +90,8 @@ pub struct Watches {
     next: Ticket,
     keys: BTreeMap<String, Tickets>,
     prefixes: BTreeMap<String, Tickets>,
-    /// The number of watched prefixes of each byte length. When a key is touched, only its prefixes of these lengths
-    /// are looked up.
+    /// Maps each prefix length, in bytes, to the number of watched prefixes with that length. When a key is touched,
+    /// only its prefixes of these lengths are looked up.
     prefix_lengths: BTreeMap<usize, usize>,
     others: BTreeMap<Topic, Tickets>,
 }

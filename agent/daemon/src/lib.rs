@@ -9,8 +9,8 @@
 //!
 //! # Design rules
 //!
-//! - A restriction is either enforced or rejected. Any other setting without effect causes at most a warning, so that
-//!   Consul's configuration files load unchanged. Tests classify every such setting.
+//! - A restrictive setting is either enforced or rejected. Any other setting that has no effect causes at most a
+//!   warning, so that Consul's configuration files load unchanged. Tests classify every setting that has no effect.
 //! - Sockets are bound before the Raft log is opened, so a port conflict fails early.
 //! - A host without a network still starts, on loopback. The advertised address is fixed at startup, so the process
 //!   re-executes itself when the host gets a routable address.

@@ -28,8 +28,8 @@ const BUFFER_BYTES: usize = 64 << 10;
 /// `package` and `base` are read from the beginning.
 ///
 /// # Errors
-/// The package is damaged or yields more than `bytes_max` bytes, or I/O failed. `out` has then received a part of the
-/// content, but never more than `bytes_max` bytes.
+/// Fails if the package is damaged, if it yields more than `bytes_max` bytes, or if I/O fails. After a failure, `out`
+/// may hold part of the content, but never more than `bytes_max` bytes.
 pub(crate) fn unpack(
     mut package: File,
     encoding: Encoding,
@@ -154,8 +154,8 @@ fn invalid_data(reason: impl ToString) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, reason.to_string())
 }
 
-/// Reads an LZMA2 stream. This replaces the library's own reader, which is generic and would therefore be compiled with
-/// this crate's optimization level (0 in tests).
+/// Reads an LZMA2 stream. The library's own reader is not used, because it is generic and would therefore be compiled
+/// with this crate's optimization level (0 in tests).
 struct Decompressor<'a> {
     package: &'a mut dyn BufRead,
     stream: Lzma2Stream,
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn deltas_stay_small_even_for_empty_files_identical_files_and_long_runs_of_equal_bytes() {
+    fn deltas_are_small_and_round_trip_for_edge_cases_such_as_empty_or_identical_files() {
         let (old, zeros) = (incompressible_bytes(200_000), vec![0; 300_000]);
         let edited = [&old[100_000..], &b"inserted"[..], &old[..90_000]].concat();
         let (old_run, new_run) = ([&zeros[..], &old[..99]].concat(), [&zeros[5..], &old[..99]].concat());

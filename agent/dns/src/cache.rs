@@ -253,7 +253,8 @@ impl CachedAnswer {
         }
     }
 
-    /// Returns how many of the first `most` record groups fit in `room` bytes, with one additional record per name.
+    /// Returns how many of the first `most` record groups fit in `room` bytes. The size includes one additional record
+    /// for each target name.
     fn count_fitting_groups(&self, most: usize, room: usize) -> usize {
         let mut size_bytes = 0;
         let fits = |at: &usize| {

@@ -254,7 +254,7 @@ async fn a_query_returns_servfail_if_the_servers_do_not_respond_in_time() {
 }
 
 #[tokio::test]
-async fn queries_that_wait_for_a_server_are_limited_and_do_not_block_other_queries() {
+async fn a_client_agent_limits_the_queries_that_wait_for_a_server_and_still_answers_other_queries() {
     let (sender, mut questions) = mpsc::channel(1024);
     let theirs = DnsConfig { recursors: vec![start_mock_recursor(0).await], ..DnsConfig::default() };
     let (_client, address) = start_client_dns(UnresponsiveServers(sender), theirs).await;

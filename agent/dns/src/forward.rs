@@ -37,7 +37,7 @@ pub(super) const IN_FLIGHT_QUESTIONS_MAX: usize = 512;
 /// The total timeout for querying the servers. Resolvers commonly time out after 5 s.
 const SERVER_QUERY_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// The maximum size of the recursor responses that are sent with a question, in bytes.
+/// The maximum total size, in bytes, of the recursor responses that a client agent attaches to a forwarded question.
 const RECURSOR_RESPONSES_BYTES_MAX: usize = 16 << 10;
 
 /// Forwards DNS questions to servers.
@@ -46,7 +46,8 @@ pub trait ServerResolver: Send + Sync {
     /// caller drops the future on timeout.
     fn ask(&self, question: DnsQuestion) -> BoxFuture<'static, Option<DnsAnswer>>;
 
-    /// Returns an up-to-date local view with all records needed to answer the packet, if such a view exists.
+    /// Returns a local view that is up to date and contains all records needed to answer the packet. Returns `None` if
+    /// there is no such view.
     fn current_view(&self, _packet: &[u8], _config: &DnsConfig) -> Option<Arc<ViewContents>> {
         None
     }

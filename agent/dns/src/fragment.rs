@@ -71,8 +71,8 @@ impl RecordGroup {
         &self.bytes[..self.first_end]
     }
 
-    /// Appends all additional records, or only the first, to a packet whose answer record is at `answer_at`. Returns
-    /// the number of records written.
+    /// Appends additional records to the packet in `out`: all of them if `all` is set, and otherwise only the first.
+    /// `answer_at` is the offset of this group's answer record in the packet. Returns the number of records written.
     pub(super) fn write_additionals(&self, all: bool, answer_at: usize, out: &mut Vec<u8>) -> usize {
         let end = if all { self.bytes.len() } else { self.first_end };
         let behind_at = out.len();

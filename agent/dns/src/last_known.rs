@@ -32,7 +32,7 @@ use super::respond::{Transport, respond};
 /// The maximum number of services that can be queued for saving.
 const UNSAVED_SUBJECTS_MAX: usize = 256;
 
-/// The services that this agent runs.
+/// A function that returns the services that this agent runs.
 type LocalServices = Box<dyn Fn() -> Arc<LocalView> + Send + Sync>;
 
 /// The DNS fallback, which answers from local and saved data while no server can answer.
@@ -65,7 +65,7 @@ impl LastKnownDns {
         self.local.get_or_init(|| Box::new(view));
     }
 
-    /// Waits until the agent handles a DNS lookup that may have used newer data than the saved data.
+    /// Waits for a DNS lookup that may have used data newer than the saved data. Not every lookup ends the wait.
     pub async fn wait_for_lookup(&self) {
         self.looked_up.notified().await;
     }
@@ -172,8 +172,8 @@ impl LastKnownDns {
         digest_of(&[token, &self.datacenter, &format!("{:?}", acl.enabled.then_some(acl.default))])
     }
 
-    /// Returns a `ResponseOrder` that marks a value as the newest. One task saves all of these values, so they cannot
-    /// arrive out of order.
+    /// Returns a `ResponseOrder` that marks a value as the newest. A single task saves all values for the DNS fallback,
+    /// so they cannot arrive out of order.
     fn latest_order(&self) -> ResponseOrder {
         ResponseOrder { requested: self.store.revision(), index: 0 }
     }
@@ -207,7 +207,7 @@ impl LastKnownDns {
     fn local_instances(&self, local: &LocalView, subject: &Subject) -> Vec<InstanceRecords> {
         let is_instance = |service: &&Service| match subject {
             Subject::Service(name) => service.name.eq_ignore_ascii_case(name),
-            // Only the servers know which services a terminating gateway represents.
+            // Skip terminating gateways, because only the servers know which services such a gateway represents.
             Subject::Connect(name) => service.kind != TERMINATING_SERVICE_KIND && service.serves_in_mesh(name),
         };
         let services = local.services.values().map(|known| &known.service).filter(is_instance);

@@ -144,7 +144,7 @@ impl DnsServer {
     /// Returns a function that evicts the answer caches of all sockets.
     pub fn cache_evictor(&self) -> impl Fn() + Send + Sync + use<> {
         let config = Arc::clone(&self.config);
-        // Caches compare the policy by identity, so storing a clone clears them.
+        // Each cache compares the policy by pointer identity, so replacing the policy with a clone clears the caches.
         move || drop(config.rcu(|config| DnsConfig::clone(config)))
     }
 

@@ -52,7 +52,7 @@ pub struct Edns {
 pub enum PacketError {
     /// The packet is shorter than a header or is itself a response, so no reply is sent.
     Drop,
-    /// Reply with only this code: 1 for a format error, 4 for not implemented.
+    /// Reply with only this response code: 1 means "format error", and 4 means "not implemented".
     Reply(u8),
 }
 

@@ -62,9 +62,9 @@ impl Recursors {
     async fn ask(&self, config: &DnsConfig, request: &[u8], transport: Transport) -> Option<Vec<u8>> {
         let asked = packet::decode(request).map(|request| request.name).unwrap_or_default();
         for recursor in self.recursors_in_query_order(config) {
-            // This question may be the lookup of the recursor's own host name, which the system resolver may send to
-            // this agent. In that case, skip the recursor unless it already has a reliable address, because waiting for
-            // the lookup here would deadlock.
+            // Avoid a deadlock: the system resolver may ask this agent to resolve the recursor's own host name, so such
+            // a question must not wait for that same lookup. If this could be such a question, skip the recursor unless
+            // a reliable address for it is already known.
             if recursor.may_be_lookup_of_recursor_host(&asked) && !self.directory.has_reliable_address(&recursor) {
                 continue;
             }

@@ -1,7 +1,8 @@
 //! Turns a request packet into an answer packet, for any transport.
 //!
-//! Answers come from the latest state without waiting. If another server is needed, the caller receives
-//! [`NextStep::Forward`] or [`NextStep::Resolve`], performs the query, and may call again with the result.
+//! Answers come from the latest state without waiting. If the answer needs a query to another server, the caller
+//! receives [`NextStep::Forward`] or [`NextStep::Resolve`]. The caller performs that query, and may then call this
+//! module again with the result.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -43,8 +44,8 @@ pub enum NextStep {
     Send,
     /// Forward the question to the recursors. The buffer holds the fallback response.
     Forward,
-    /// Resolve these names with the recursors, then respond again with the seed and the results. The buffer holds the
-    /// answer without the records for these names.
+    /// Resolve these names with the recursors, then build the response again from `seed` and the resolved records. The
+    /// buffer holds an answer that lacks the records for these names.
     Resolve {
         /// The names to resolve.
         names: Vec<String>,
@@ -59,7 +60,7 @@ pub enum NextStep {
     /// Run a prepared query in its failover datacenters. The buffer holds the response to send if they have no
     /// instances.
     Failover(Box<Query>),
-    /// Resolve the DNS token at the primary datacenter, then respond again. The buffer holds SERVFAIL.
+    /// Resolve the DNS token at the primary datacenter, then build the response again. The buffer holds SERVFAIL.
     Authorize,
     /// Forward the question to the servers. The buffer holds the response to send if no server is reachable.
     QueryServers {
@@ -505,7 +506,7 @@ impl Responder {
         }
     }
 
-    /// Responds again, using the records that the recursors returned.
+    /// Builds the response again, using the records that the recursors returned.
     pub(super) fn respond_with_recursor_records(
         &self,
         bytes: &[u8],

@@ -68,7 +68,7 @@ impl DnsResponder {
         }
     }
 
-    /// Answers a packet with the permissions of `token`, optionally with WAN addresses.
+    /// Answers a packet with the permissions of `token`. If `wan_addresses` is set, the answer uses WAN addresses.
     ///
     /// # Errors
     /// The request is malformed, or the catalog is not usable yet.

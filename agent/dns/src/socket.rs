@@ -1,8 +1,8 @@
 //! UDP sockets that reply from the address that was queried.
 //!
-//! By default, a wildcard socket replies from the source address of its route to the client. If that is not the queried
-//! address, the client drops the reply. These sockets get each datagram's destination address from the kernel, and use
-//! it as the source of the reply.
+//! By default, a wildcard socket replies from the source address that routing selects for the client. If that address
+//! differs from the queried address, the client drops the reply. The sockets in this module therefore get each
+//! datagram's destination address from the kernel, and use that address as the source of the reply.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::net::{Ipv6Addr, SocketAddr};

@@ -1,4 +1,5 @@
-//! DNS over TCP: a bounded number of connections, several questions on each, closed when idle.
+//! DNS over TCP. The number of connections is limited. A client can send several questions on one connection, and idle
+//! connections are closed.
 
 use std::io;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! DNS over UDP: several sockets on one address, one loop each.
+//! DNS over UDP. Several sockets listen on one address, and each socket has its own receive loop.
 
 use std::sync::Arc;
 

@@ -8,8 +8,8 @@ use super::AgentApi;
 use super::routes::{Handler, Route};
 
 /// Routes without a rate limit. Operators need the snapshot, status, Raft and autopilot routes during an overload. The
-/// ACL and mesh authorization routes are exempt so that a flood of requests cannot block a revocation. Otherwise,
-/// cached authorization decisions would stay in use after the revocation.
+/// ACL and mesh authorization routes are exempt so that a flood of requests cannot block a revocation. If those routes
+/// were blocked, cached authorization decisions would stay in use after the revocation.
 const RATE_LIMIT_EXEMPT_ROUTES: [&str; 7] = [
     "/v1/snapshot/part",
     "/v1/status/",

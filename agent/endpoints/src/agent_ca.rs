@@ -25,8 +25,8 @@ pub(super) const ROUTES: &[Route] = &[
         .with_serving_location(ServingLocation::Ours),
 ];
 
-/// Waits until the local state is up to date, and then returns a [`CaOperations`], whose decisions all depend on that
-/// state.
+/// Waits until the local state is up to date, and then returns a [`CaOperations`]. The wait is needed because all CA
+/// operations base their decisions on the local state.
 async fn withdrawals(api: &ServerApi) -> Result<CaOperations<'_>, ApiError> {
     api.server().barrier().await?;
     Ok(CaOperations {

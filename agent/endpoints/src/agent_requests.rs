@@ -44,7 +44,8 @@ pub struct AgentRequests {
 }
 
 impl AgentRequests {
-    /// Serves a forwarded HTTP request. `set_origin` marks a request that comes from outside this datacenter.
+    /// Serves a forwarded HTTP request. If the request comes from outside this datacenter, the `set_origin` callback
+    /// records that in the request.
     fn serve_http(
         &self,
         head: HttpHead<'_>,

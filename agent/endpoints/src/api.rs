@@ -159,9 +159,9 @@ pub struct ServerApi {
     pub consensus: Consensus,
     /// Connections to the other servers.
     pub servers: Pool,
-    /// The encoded changes of key prefixes, for streams.
+    /// The cache of encoded changes under key prefixes, which streams use.
     pub encoded: BodyCache,
-    /// The encoded lists.
+    /// The cache of encoded lists.
     pub lists: ListCache,
     /// Notifies the leader's timers that a session was renewed.
     pub renewed: mpsc::Sender<SessionId>,

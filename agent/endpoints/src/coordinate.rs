@@ -33,8 +33,8 @@ pub(super) const ROUTES: &[Route] = &[
     route!(PUT "/v1/coordinate/update" => update),
 ];
 
-/// The interval at which blocking queries return. Coordinates change with every probe, and Consul's servers write
-/// coordinates at this same interval.
+/// The interval at which blocking queries return. Coordinates change with every probe, so the queries return on a fixed
+/// schedule. Consul's servers write coordinates at the same interval.
 const UPDATE_INTERVAL_MS: u64 = 5_000;
 
 #[derive(Serialize)]

@@ -89,7 +89,8 @@ pub(crate) async fn enroll(
     };
     issuing_policy(api)
         .check_applicant(applicant, api.consensus.servers().iter().map(|server| server.node.as_str()))?;
-    // The invitation or token may have been created so recently that this server has not applied it yet.
+    // Catch up with the leader first, because the invitation or token may be so new that this server has not applied it
+    // yet.
     barrier(api, Consistency::Default).await.map_err(unavailable_error)?;
     let grant = if is_admitted_by_hub { Grant::Approval } else { authorize(api, &request, &public_key).await? };
     issue_certificate(api, &request, &public_key, grant).await
@@ -202,7 +203,8 @@ async fn redeem_invitation(
             api.store.read(|state| state.invitation(invited.id)).ok_or(EnrollError::Refused(Refusal::Unknown))?;
         let now_ms = api.env.clock.wall_ms();
         let used = known.content.known.redeem(&invited.secret, (node.node, node.key), node.is_server, now_ms);
-        // Only the first use of an invitation lifts a node's revocation.
+        // If the invitation was used before, return without writing, because only its first use lifts a node's
+        // revocation.
         let Some(used) = used.map_err(EnrollError::Refused)? else { return Ok(()) };
         let mut ops = api.store.read(|state| admit_invited_node(state, node, authority));
         ops.push(store_invitation_op(invited.id, &Content { known: used, ..known.content }, known.index));

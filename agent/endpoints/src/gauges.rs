@@ -1,7 +1,7 @@
 //! Gauges, computed when metrics are requested.
 //!
-//! Names and meanings are Consul's. Memory and tasks use the names of Go's heap and goroutine metrics, so existing
-//! dashboards keep working.
+//! The gauges have the same names and meanings as in Consul. The gauges for memory and tasks use the names of Go's heap
+//! and goroutine metrics, so existing dashboards keep working.
 
 use std::collections::BTreeMap;
 

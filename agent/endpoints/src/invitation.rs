@@ -74,8 +74,9 @@ async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError
     let (wanted, clients) = decode_request(&request.body).map_err(bad_invitation_request)?;
     let is_for_datacenter = wanted.wan || wanted.site;
     if wanted.server || is_for_datacenter {
-        // These invitations require `acl:write` because they give access to data. A server holds every token, another
-        // datacenter sees the tokens that are sent to it, and a site gets the access that the site policies grant.
+        // Invitations for a server, a datacenter or a site require `acl:write` because they give access to data. A
+        // server holds every token, another datacenter sees the tokens that are sent to it, and a site gets the access
+        // that the site policies grant.
         request.require(Access::Write, Resource::Acl)?;
     }
     let ttl = invitation_options(&wanted, clients).validate().map_err(bad_invitation_request)?;

@@ -235,7 +235,8 @@ async fn list_changes_since_index(
     };
     let ask = |state: &State| {
         let body = api.encoded.get_or_encode(&key, state.index, &request.authorizer, || encode(state));
-        // Keep blocking while this prefix is unchanged, even if the state index has advanced.
+        // Return index 0 if nothing changed under the prefix, so that the query keeps blocking even if the state index
+        // has advanced.
         QueryResult { index: if body == NO_CHANGES_BODY { 0 } else { state.index }, value: (state.index, body) }
     };
     let mut found = read(api, options, || vec![Topic::KvPrefix(prefix.to_owned())], ask).await?;

@@ -33,7 +33,7 @@ use super::{AgentApi, ServerApi};
 /// limited to one request per second.
 pub(super) const INDEX_RESET_RESPONSE_DELAY: Duration = Duration::from_secs(1);
 
-/// How often a query is rechecked while its index is ahead of this server.
+/// How often a query is rechecked while the client's index is greater than this server's latest index.
 const FUTURE_INDEX_RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The interval at which a view's blocking query checks that this server still has a leader.
@@ -292,8 +292,8 @@ fn is_client_index_ahead(api: &ServerApi, options: &ReadOptions) -> bool {
     options.index > api.store.read(|state| state.index)
 }
 
-/// Whether the client's index, which is ahead of this server, predates a loss of the servers' data. If so, delays
-/// briefly before returning.
+/// Whether the client received its index before the servers lost data. Called when that index is greater than this
+/// server's latest index. Sleeps briefly before returning true.
 async fn index_predates_data_loss(api: &ServerApi, options: &ReadOptions, deadline: Instant) -> bool {
     if !has_caught_up(api, options.consistency, deadline).await || !is_client_index_ahead(api, options) {
         return false;

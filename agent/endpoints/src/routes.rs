@@ -228,7 +228,8 @@ struct Endpoint {
     routes: Vec<&'static Route>,
 }
 
-/// The metric names for requests that match no endpoint. They precede the patterns in the name list.
+/// The metric names for requests that match no endpoint. In `route_metric_names`, these names come before the route
+/// patterns.
 const UNROUTED_METRIC_NAMES: [&str; 4] = ["blocked", "redirect", "unknown", "ui"];
 const BLOCKED_METRIC_INDEX: usize = 0;
 const REDIRECT_METRIC_INDEX: usize = 1;
@@ -542,7 +543,7 @@ pub(super) fn check_route_access<'a>(
     }
     let elsewhere = remote_datacenter(api, request).filter(|_| route.reach != ServingLocation::Here);
     match route.right {
-        // The remote datacenter authorizes the request with its own tokens.
+        // Skip the permission check, because the remote datacenter authorizes the request with its own tokens.
         _ if elsewhere.is_some() => {}
         RoutePermission::Nothing | RoutePermission::CheckedByHandler => {}
         RoutePermission::Fixed(access, resource) => request.require(access, resource)?,

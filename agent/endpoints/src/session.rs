@@ -184,7 +184,8 @@ fn decode_check_list(fields: &Fields<'_>, name: &str, go_type: &str) -> Result<O
     }
 }
 
-/// Decodes `ServiceChecks`: objects with an `ID`, or bare IDs, which Consul's documentation long showed.
+/// Decodes `ServiceChecks`. Each item is an object with an `ID` field, or a plain ID string. Consul's documentation
+/// showed plain strings for a long time.
 fn decode_service_checks(fields: &Fields<'_>) -> Result<Vec<String>, ApiError> {
     let items = fields.list("ServiceChecks", "[]structs.ServiceCheck")?;
     let id = |item: &Value| match item {

@@ -102,7 +102,7 @@ struct StreamClient {
     peer: Option<std::net::SocketAddr>,
 }
 
-/// Parses a request's queries, and resumes each at its index in `last`.
+/// Parses the queries of a request. `last` is the `Last-Event-ID`, which lists the index from which each query resumes.
 fn parse_streamed_queries(request: &Request, last: &str) -> Result<Vec<StreamedQuery>, ApiError> {
     if request.path != "/v1/stream" {
         return Ok(vec![StreamedQuery::new("", &request.path, &request.query, last.parse().unwrap_or(0))]);

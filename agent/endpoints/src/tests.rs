@@ -62,7 +62,7 @@ async fn a_blocking_query_is_canceled_when_the_client_disconnects() {
 }
 
 #[tokio::test]
-async fn a_body_that_is_too_large_is_refused_and_the_connection_closed() {
+async fn an_oversized_body_is_rejected_and_the_connection_is_closed() {
     let ApiFixture { api, .. } = unsynced_fixture().await;
     let (mut client, server) = connect(&api).await;
     client.write_all(b"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 600000\r\n\r\n").await.unwrap();

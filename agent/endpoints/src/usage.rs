@@ -62,7 +62,7 @@ async fn show_usage(api: &ServerApi, request: &Request) -> Result<Response, ApiE
     Ok(found.json(api, request, &UsageView { usage, index: found.index }))
 }
 
-/// Reads the usage of another datacenter, which authorizes the request's token itself.
+/// Reads the usage of another datacenter. That datacenter authorizes the request's token.
 async fn remote_usage(api: &ServerApi, request: &Request, datacenter: &str) -> Result<Value, ApiError> {
     let uri = Uri::from_static(if request.has_parameter("stale") {
         "/v1/operator/usage?stale"

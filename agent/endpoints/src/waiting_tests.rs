@@ -132,7 +132,7 @@ const BLOCKING_PATHS: [&str; 12] = [
 ];
 
 #[tokio::test(start_paused = true)]
-async fn a_query_returns_within_a_second_if_its_index_is_ahead_of_the_server() {
+async fn a_blocking_query_returns_within_a_second_if_its_index_is_ahead_of_the_server_index() {
     let ApiFixture { api, .. } = unsynced_fixture().await;
     put(&api, "a", "1").await;
     for path in BLOCKING_PATHS {

@@ -50,7 +50,7 @@ async fn list_wan_connections(api: &ServerApi, request: &Request) -> Result<Resp
     Ok(Response::json(request, api.limits.pretty, &views))
 }
 
-/// Answers a DNS query that another datacenter forwards with its DNS token.
+/// Answers a DNS query that another datacenter has forwarded. The request carries the DNS token of that datacenter.
 async fn answer_forwarded_dns_query(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     if !request.is_remote_origin {
         return Err(ApiError::denied());

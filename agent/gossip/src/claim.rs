@@ -36,7 +36,7 @@ pub(super) struct IdentityClaim {
     incarnation: u64,
     /// Whether to broadcast the claimant's `Alive` message if the claim succeeds.
     spreads: bool,
-    /// The claimant's sync requests that await a response.
+    /// The claimant's state sync requests that have not been answered yet.
     waiting: Vec<(RequestId, Snapshot)>,
     asked: u32,
     /// Whether a UDP ping was acknowledged.
@@ -76,8 +76,8 @@ impl Gossip {
         true
     }
 
-    /// Starts probing the current holder of a name or ID that the sender of a state sync claims. Returns the sender's
-    /// snapshot if the request must be answered immediately.
+    /// Handles a state sync whose sender claims the name or ID of another member, by starting a probe of that member.
+    /// Returns the sender's snapshot if the request must be answered immediately.
     pub(super) fn probe_claim_from_request(
         &mut self,
         now: Instant,
@@ -214,9 +214,9 @@ impl Gossip {
         }
     }
 
-    /// Marks an unreachable holder as missing, so that the claimant can take its name or ID. Sends no `Dead` message if
-    /// the claimant has the same name and supersedes the holder's entry, because other members would then mark the
-    /// claimant as failed.
+    /// Marks an unreachable holder as missing, so that the claimant can take the holder's name or ID. Sends no `Dead`
+    /// message if the claimant has the same name and supersedes the holder's entry. In that case, the message would
+    /// make other members mark the claimant as failed.
     fn mark_holder_missing(&mut self, now: Instant, name: &Arc<str>, incarnation: u64, claimant: &Profile) {
         let Some(entry) = self.table.find(name).and_then(|slot| self.table.get_mut(slot)) else { return };
         entry.is_missing = true;

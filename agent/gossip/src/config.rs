@@ -38,8 +38,9 @@ pub struct Config {
     pub address: SocketAddr,
     /// The local member's tags.
     pub tags: Tags,
-    /// The initial incarnation: the wall-clock time in milliseconds, so that a restarted agent supersedes its old entry
-    /// in the pool. If the clock moved backward, the agent only has to send one refutation.
+    /// The initial incarnation. The value is the wall-clock time in milliseconds, so that a restarted agent supersedes
+    /// its old entry in the pool. If the clock has moved backward, the only cost is that the agent must send one
+    /// refutation.
     pub incarnation: u64,
     /// The pool label, such as `lan.dc1`. Packets with another label are rejected. At most [`LABEL_BYTES_MAX`] bytes.
     pub label: String,

@@ -31,7 +31,8 @@ const HEIGHT_MIN: f64 = 10.0e-6;
 /// The number of samples per peer in the median filter.
 const LATENCY_SAMPLES: usize = 3;
 
-/// The gravity scale: at this many seconds from the origin, the pull is one second.
+/// The scale of the gravity, in seconds. A coordinate at this distance from the origin is pulled toward the origin by 1
+/// second.
 const GRAVITY_RHO: f64 = 150.0;
 
 /// The threshold, in seconds, below which a distance is treated as zero.

@@ -38,7 +38,7 @@ pub(super) enum StreamPurpose {
     Exchange(SocketAddr),
     /// A probe, with its sequence number.
     Ping(u32),
-    /// A request for a suspected member's refutation, with its timeout.
+    /// A request that asks a suspected member to refute the suspicion. The value is the request's timeout.
     Refutation(Duration),
     /// A probe of the holder of a contested name or ID, with its sequence number.
     Holder(u32),
@@ -161,7 +161,8 @@ impl Gossip {
         }
     }
 
-    /// Decodes a request. If it is malformed or rejected, the error holds the response to send, if any.
+    /// Decodes a request. If the request is malformed or rejected, `Err` holds the response to send, or `None` if there
+    /// is no response.
     fn read_request(&mut self, from: SocketAddr, bytes: &[u8]) -> Result<Request, Option<StreamResponse>> {
         if !self.accepts_packets_from(from) {
             return Err(None);

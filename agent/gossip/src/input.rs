@@ -77,7 +77,8 @@ pub enum Input {
         /// Whether to remove the member immediately.
         prune: bool,
     },
-    /// Remove the members with these lowercase names from the local table, and ignore them until the set is replaced.
+    /// Remove the members with these lowercase names from the local table. Ignore those members until another `Exclude`
+    /// replaces the set of names.
     Exclude(std::collections::BTreeSet<String>),
     /// Replace the local member's tags.
     SetTags(Tags),

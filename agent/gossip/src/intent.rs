@@ -193,8 +193,8 @@ impl Gossip {
         }
     }
 
-    /// Adds a member that had already failed or left when it was discovered, so that this agent also lists, retries and
-    /// reaps that member.
+    /// Adds a newly discovered member that has already failed or left. This agent can then list, retry and reap that
+    /// member, as its peers do.
     pub(super) fn add_departed_member(
         &mut self,
         now: Instant,
@@ -221,7 +221,7 @@ impl Gossip {
         self.handle_departure(now, slot, has_left);
     }
 
-    /// Whether the member `name` was pruned after the creation of a member record whose Lamport time is `time`.
+    /// Whether a record of the member `name` predates the pruning of that member. `time` is the record's Lamport time.
     pub(super) fn was_pruned(&self, now: Instant, name: &str, time: LamportTime) -> bool {
         let pruned = self.intents.pruned.get(name);
         pruned.is_some_and(|(at, since)| time <= *at && now.saturating_since(*since) < PRUNED_NAME_RETENTION)

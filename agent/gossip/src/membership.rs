@@ -184,8 +184,9 @@ impl Gossip {
         self.counters.suspicions += 1;
         self.emit_diagnostic(Diagnostic::Suspected { name: name.to_owned() });
         self.broadcast_suspicion(now, slot, accuser);
-        // Request a refutation from the suspected member if the local member is the accuser. In a tiny pool, every
-        // member makes this request, because each member declares the failure without waiting for confirmations.
+        // Request a refutation from the suspected member if the local member is the accuser. In a tiny pool, make the
+        // request even if another member is the accuser, because each member there declares a failure without waiting
+        // for confirmations.
         if self.is_me(accuser) || confirmations == 0 {
             self.request_refutation(slot, deadline.saturating_since(now));
         }
@@ -333,10 +334,10 @@ impl Gossip {
         }
     }
 
-    /// Whether the node with `profile` may take over the name of `known`, the current holder. A node at the same
-    /// address may always do so, whatever its node ID. A node with the same ID may do so unless it is still alive at
-    /// its old address. Any other node must wait until the holder has left, has been in the failed state for long
-    /// enough, or has missed a probe.
+    /// Whether the node with `profile` may take over the name of `known`, the current holder. A node at the holder's
+    /// address may always do so, whatever its node ID. A node with the holder's ID may do so unless the holder is still
+    /// alive at the old address. Any other node must wait until the holder has left, has been in the failed state for
+    /// long enough, or has missed a probe.
     fn can_take_over_name(&self, now: Instant, known: &Entry, profile: &Profile) -> bool {
         let is_same = known.profile.id == profile.id;
         if known.profile.address == profile.address {

@@ -1,10 +1,10 @@
 //! Failure detection probes.
 //!
-//! One member is probed per interval, first by datagram. On a timeout, 3 other members probe the target indirectly, and
-//! this member probes it over a stream, so that a member with blocked UDP is not marked as failed. A suspected member
-//! is told of the suspicion both in the probe (Lifeguard's buddy system) and over a stream whose timeout is the
-//! suspicion timeout. Indirect probers send a nack if they get no response. The nack lets this member distinguish a
-//! failed target from a fault in its own network.
+//! This member probes one target per interval, first by datagram. If that probe times out, 3 other members probe the
+//! target indirectly. This member then also probes the target over a stream, so that a target with blocked UDP is not
+//! marked as failed. A suspected member is notified of the suspicion in two ways: in the probe (Lifeguard's buddy
+//! system), and over a stream whose timeout is at most the suspicion timeout. Indirect probers send a nack if they get
+//! no response. The nack lets this member distinguish a failed target from a fault in this member's own network.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

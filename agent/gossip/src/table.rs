@@ -48,7 +48,7 @@ pub(super) struct Entry {
     pub(super) coordinate: Option<Box<Coordinate>>,
     /// The number of consecutive probes acknowledged only over a stream.
     pub(super) by_stream: u8,
-    /// Whether the member failed to respond when another member claimed its name.
+    /// Whether the member failed to respond to the probe that started when another node claimed its name or ID.
     pub(super) is_missing: bool,
 }
 

@@ -1,8 +1,8 @@
 //! Gossip messages and their encoding.
 //!
 //! A packet body is a sequence of length-prefixed messages, so unknown message types can be skipped. A frame body is
-//! one [`Request`] or [`StreamResponse`]. Variants and fields are only appended. Decoding never panics and allocates no
-//! more than the input size.
+//! one [`Request`] or [`StreamResponse`]. New variants and fields must be added after the existing ones. Decoding never
+//! panics and allocates no more than the input size.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -35,8 +35,8 @@ pub(super) enum Message {
     Ack { seq: u32, coordinate: Option<Coordinate> },
     /// A request to probe `target` on the sender's behalf.
     IndirectPing { seq: u32, target: Arc<str> },
-    /// A report that an indirect probe has had no ack yet. Receiving this report proves that the requester's own
-    /// network works.
+    /// A report that an indirect probe has had no ack yet. If the member that requested the probe receives this report,
+    /// that member's own network works.
     Nack { seq: u32 },
     /// A member is alive. The profile is included if it is new.
     Alive { name: Arc<str>, incarnation: u64, revision: u64, profile: Option<Arc<Profile>> },

@@ -1,7 +1,7 @@
 //! HTTP connections and messages, without endpoints.
 //!
-//! hyper is generic, so its code is compiled in the crate that instantiates it. This crate instantiates it with
-//! concrete types, so that the shipped binaries can optimize this hot path for speed and other crates for size.
+//! hyper is generic, so its code is compiled in the crate that instantiates it. This crate instantiates hyper with
+//! concrete types. The shipped binaries can therefore optimize this hot path for speed and other crates for size.
 //!
 //! This crate uses no web framework. Consul's router differs from axum's (405 with `Allow`, keys with `//`, raw paths,
 //! `OPTIONS`), and one route table takes less code than working around those differences would.

@@ -202,9 +202,9 @@ impl Engine {
         }
     }
 
-    /// Returns the IDs of the exec instances that are running `command` in a container. If an inspection request is
-    /// rejected, this function skips it and reports no error, because a proxy in front of the socket may allow only the
-    /// requests that run commands.
+    /// Returns the IDs of the exec instances that are running `command` in a container. If the engine rejects a request
+    /// to inspect the container or an instance, that container or instance is skipped without an error. The reason is
+    /// that a proxy in front of the socket may allow only the requests that run commands.
     ///
     /// # Errors
     /// The engine is unreachable or its response is invalid.

@@ -26,7 +26,8 @@ use crate::sync::{LocalError, LocalHandle};
 /// The delay before the agent connects to the engine again.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
-/// The minimum time between syncing a container and re-registering a missing service of that container.
+/// After a container is synced, the minimum delay before one of its services is registered again if that service is
+/// missing.
 const REREGISTER_DELAY: Duration = Duration::from_secs(1);
 
 /// The delay before a failed sync of a container is retried. The retry happens only if one of the container's services
@@ -187,7 +188,8 @@ impl ContainerWatcher {
         }
     }
 
-    /// Returns the valid services that a container defines, and warns about mistakes.
+    /// Returns the valid services that a container defines. Logs a warning about invalid services and ignored check
+    /// labels.
     fn services_of(&self, container: &Container, memory: &mut KnownContainer) -> Vec<ServiceSpec> {
         let unavailability = container.state.unavailability();
         let mut specs = Vec::new();
@@ -257,7 +259,8 @@ fn state_check_id(service: &str) -> String {
     format!("container:{service}")
 }
 
-/// Returns the critical check that is added to a service while the service's container must not get traffic.
+/// Returns a critical check, which is added to a service for as long as the service's container is unavailable for
+/// traffic.
 fn state_check(service: &str, reason: &str) -> CheckSpec {
     CheckSpec {
         name: "Container state".to_owned(),

@@ -9,8 +9,8 @@
 //! The state machine reports that a check is due, and [`checks`] runs the probe. The outcome returns to the state
 //! machine, which applies thresholds and output limits. Anti-entropy then writes the differences to the catalog.
 //!
-//! - Checks with an interval of at least one second are aligned to 100 ms ticks, at most 50 ms off schedule. The checks
-//!   thereby share wakeups; on an idle host, a wakeup costs several times as much as a short check.
+//! - Checks with an interval of at least one second are aligned to 100 ms ticks, which shifts a run by at most 50 ms.
+//!   The alignment lets checks share wakeups. On an idle host, a wakeup costs several times as much as a short check.
 //! - HTTP checks do not use hyper's client. That client rejects responses of embedded devices that Go accepts, and it
 //!   writes header names in lowercase.
 //!

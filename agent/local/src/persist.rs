@@ -33,8 +33,8 @@ const VERSION: u32 = 1;
 /// without a battery boot in 1970 or at their build time.
 const EARLIEST_PLAUSIBLE_TIME_MS: UnixMs = 1_577_836_800_000;
 
-/// The text that starts a record's last field, which holds the CRC-32 of everything before that field. Versions 0.6 and
-/// earlier of lictor ignore the field.
+/// The prefix of a record's last field. That field holds the CRC-32 of all the bytes before it. lictor 0.6 and earlier
+/// ignore the field.
 const CHECKSUM_FIELD: &str = ",\"crc32\":";
 
 /// The agent's records in its data directory. Cheap to clone.
@@ -101,8 +101,8 @@ impl RecordStore {
         RecordStore { data_dir: data_dir.into() }
     }
 
-    /// Loads all records, and removes TTL states that have expired by `now_ms`. If a TTL state was stored before the
-    /// clock was set, its age is unknown, so its TTL restarts.
+    /// Loads all records, and removes TTL states that have expired by `now_ms`. A TTL state that was stored before the
+    /// system clock was set has an unknown age, so its TTL starts again.
     pub fn load(&self, now_ms: UnixMs) -> PersistedState {
         self.import_consul_records(now_ms);
         let services = read_all::<ServiceSpec>(&self.services_directory()).into_iter().map(|(_, spec)| spec).collect();
@@ -128,7 +128,8 @@ impl RecordStore {
             (self.ttl_states_directory(), consul::parse_ttl_state_file, 0),
         ];
         for (folder, read, since_ms) in taken {
-            // Skip files that have an extension, because an imported file is renamed to `*.consul`.
+            // Skip files that have an extension, because files that were already imported have been renamed to
+            // `*.consul`.
             for path in list_files(&folder).into_iter().filter(|path| path.extension().is_none()) {
                 let bytes = read_bounded(&path).inspect_err(|error| warn!("skipping {}: {error}", path.display()));
                 let Some(record) = bytes.ok().and_then(|bytes| read(&bytes)) else { continue };
@@ -493,7 +494,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_without_its_raft_log_gets_a_new_id() {
+    fn a_server_gets_a_new_id_if_its_raft_log_is_missing() {
         let folder = tempfile::tempdir().unwrap();
         let persist = RecordStore::new(folder.path());
         let ids = ["adf4238a-882b-9ddc-4a9d-5b6758e4159e", "40e4a748-2192-161a-0510-9bf59fe950b9"].map(str::to_owned);

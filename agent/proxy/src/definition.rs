@@ -53,8 +53,8 @@ impl Inbound {
         service: &'a str,
         central: &'a [ExposedPath],
     ) -> impl Iterator<Item = (&'a ExposedPath, Result<(), Denial>)> {
-        // A config entry does not record its author, which may be a hub or a token limited to this service. Paths from
-        // a config entry are therefore authorized as if a hub had written them.
+        // Authorize the paths from a config entry as if a hub had written them, because a config entry does not record
+        // its author. The author may be a hub, or a token that is limited to this service.
         let (paths, origin) =
             if self.exposed.is_empty() { (central, Origin::Hub) } else { (&self.exposed[..], self.origin) };
         let own_port = self.local.rsplit_once(':').and_then(|(_, port)| port.parse().ok());

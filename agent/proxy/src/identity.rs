@@ -80,8 +80,8 @@ impl Identity {
         let mut services = parse_service_spiffe_ids(
             &mesh.roots.verify_chain_and_get_names(chain, &*self.clock).map_err(|error| error.to_string())?,
         );
-        // Keep only the identities from the remote mesh itself, because a remote CA may authenticate only its own
-        // services.
+        // Keep only the identities that belong to the remote mesh, because a remote CA is trusted only for the services
+        // of its own mesh.
         services.retain(|name| match mesh.peer.as_str() {
             "" => name.datacenter == claimed.datacenter,
             _ => name.trust_domain == claimed.trust_domain,
@@ -104,8 +104,8 @@ async fn publish_tls_config(source: Arc<dyn ProxySource>, service: String, tx: w
         next_value(&mut mesh_query, "mesh config entry"),
     );
     loop {
-        // If this fails, do not fall back to the previous configuration, which may allow connections that the current
-        // `mesh` entry forbids.
+        // If the TLS configuration cannot be built, do not fall back to the previous one. The previous configuration
+        // may allow connections that the current `mesh` entry forbids.
         let current = build_tls_config(&leaf, &roots, &mesh);
         if let Err(error) = &current {
             tracing::error!(%error, "the proxy is rejecting new connections because its leaf certificate or the mesh config entry is invalid");

@@ -69,8 +69,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The default time that a TLS handshake may take.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The response header with which an inbound proxy reports that its service has not received the request. The value is
-/// the service name.
+/// The response header that an inbound proxy sets when it could not deliver the request to its service. The header's
+/// value is the service name.
 const NOT_DELIVERED_HEADER: HeaderName = HeaderName::from_static("x-lictor-not-delivered");
 
 /// Copies data in both directions until both sides have closed.

@@ -38,8 +38,8 @@ pub struct ProxyMetrics {
 pub struct UpstreamStats {
     /// The calling service or gateway.
     pub service: String,
-    /// The upstream's name. If the upstream specifies a datacenter or peer, `@` and the name of that datacenter or peer
-    /// follow.
+    /// The upstream's name. If the upstream specifies a datacenter or peer, the format is `name@datacenter` or
+    /// `name@peer`.
     pub upstream: String,
     /// The requests since the proxy started.
     pub requests: u64,

@@ -38,8 +38,8 @@ impl RemoteRoots {
         RemoteRoots { source, cache: Mutex::default() }
     }
 
-    /// Returns the mesh that an unverified SPIFFE ID names. If the mesh's roots cannot be fetched, returns the cached
-    /// roots, unless the mesh's datacenter has been removed.
+    /// Returns the mesh that an unverified SPIFFE ID refers to. If the mesh's roots cannot be fetched, falls back to
+    /// the cached roots, unless the mesh's datacenter has been removed.
     pub async fn mesh_of(&self, claimed: &SpiffeId) -> Result<Arc<RemoteMesh>, String> {
         let key = (claimed.trust_domain.clone(), claimed.datacenter.clone());
         let cached = self.cache.lock().get(&key).cloned();

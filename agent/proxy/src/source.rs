@@ -116,7 +116,7 @@ pub(crate) async fn latest_value<T: Clone>(rx: &watch::Receiver<Option<T>>) -> O
     Box::pin(tokio::time::timeout(LOAD_TIMEOUT, rx.wait_for(Option::is_some))).await.ok()?.ok()?.clone()
 }
 
-/// Whether a query failed because its site, or the hub that leads to the site, is offline.
+/// Whether a query failed because the target site is offline, or because the hub that leads to that site is offline.
 pub(crate) fn is_site_offline(error: &Error) -> bool {
     matches!(error, Error::Status { message, .. } if OfflineDatacenter::decode(message).is_some())
 }

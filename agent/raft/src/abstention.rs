@@ -3,8 +3,8 @@
 //! Raft relies on every server to retain the entries that it acknowledged. A server that has lost some could elect a
 //! leader that lacks a committed entry. There are three cases:
 //!
-//! - **Empty disk.** The server may have returned under its configured ID after losing its data. It abstains until it
-//!   has every entry that the leader had when the leader first contacted it.
+//! - **Empty disk.** The server may have returned under its configured ID after losing its data. The server abstains
+//!   until it has caught up with the leader's log as of the leader's first contact.
 //! - **Damaged log.** The server abstains until it has caught up with a leader whose leadership is confirmed by a
 //!   quorum.
 //! - **Torn tail.** A power cut can leave a partly written last record on every server, so waiting for a leader could
@@ -23,8 +23,8 @@ pub(crate) struct Abstention {
     pub standing: DurableRoleState,
     /// Whether the disk was empty and no leader has made contact yet.
     pub awaits_leader: bool,
-    /// Whether, since this server started, a leader has found the position at which the two servers' logs match. From
-    /// then on, that leader does not assume that this server still has the entries that it lost.
+    /// Whether a leader has determined, since this server started, up to which position this server's log matches the
+    /// leader's log. From then on, that leader does not assume that this server still has the lost entries.
     pub is_matched: bool,
     /// The newest log entry among the other voters, once all of them have reported their last entry.
     pub newest_elsewhere: Option<Option<LogId>>,
@@ -35,7 +35,7 @@ impl Abstention {
         Abstention { standing, awaits_leader: began_empty, is_matched: false, newest_elsewhere: None }
     }
 
-    /// Whether the log, which ends at `own`, is known to lack entries.
+    /// Whether this server's log is known to lack entries. `own` is the ID of the log's last entry.
     pub fn is_incomplete(&self, own: Option<LogId>) -> bool {
         self.standing.integrity == Integrity::Damaged || own.map_or(0, |id| id.index) < self.standing.required_index
     }

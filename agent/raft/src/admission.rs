@@ -21,8 +21,8 @@ use crate::snapshot::run_off_runtime;
 /// The interval between rechecks of a disk that is short of space.
 const DISK_RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The maximum size of the write that is used to test whether a disk shortage has ended. A shortage ends once the disk
-/// has space for the last rejected write or for this many bytes, whichever is smaller.
+/// The maximum write size that is used to test whether a disk shortage has ended. A shortage ends once the disk has
+/// space for the last rejected write or for this many bytes, whichever is smaller.
 const SHORTAGE_TEST_WRITE_BYTES_MAX: u64 = 64 << 10;
 
 /// The minimum time between two leadership transfers for lack of disk space. The other servers may be just as short of
@@ -33,7 +33,7 @@ pub(crate) struct Admission {
     pub meter: Arc<CompactionMeter>,
     /// The size of the admitted writes that have no result yet.
     in_flight_bytes: AtomicU64,
-    /// The size of the write that must fit for a shortage to end.
+    /// The number of bytes that must fit on the disk before a shortage counts as over.
     probe_bytes: AtomicU64,
     is_memory_short: AtomicBool,
     last_transfer: Mutex<Option<Instant>>,
@@ -65,7 +65,7 @@ impl Admission {
     }
 
     /// Whether to transfer leadership. Returns true if another process has used up the disk space and there was no
-    /// recent transfer. In that case, another server probably has more free space.
+    /// recent transfer. A transfer then helps, because another server probably has more free space.
     fn should_transfer_leadership(&self) -> bool {
         let (usage, last) = (self.meter.usage(), *self.last_transfer.lock());
         usage.free < usage.required_free_bytes(Growth::Control, 0) / 2
@@ -103,8 +103,8 @@ impl Consensus {
         self.inner.admission.shortage.subscribe()
     }
 
-    /// Returns the leader if it is another server and the local disk accepts no writes. Callers must then forward whole
-    /// requests to the leader, which authorizes them.
+    /// If the local disk accepts no writes and another server is the leader, returns that leader. Callers must then
+    /// forward whole requests to the leader, which authorizes the requests.
     pub fn leader_during_disk_fault(&self) -> Option<Server> {
         self.inner.disk_fault()?;
         let leadership = self.leadership();

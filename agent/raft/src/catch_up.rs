@@ -81,8 +81,8 @@ impl Inner {
         Ok(())
     }
 
-    /// If this server started with an empty disk, stores the last log index of the first leader that contacts it. The
-    /// index is stored before this server accepts any entry.
+    /// Stores the last log index of the first leader that contacts this server, if this server started with an empty
+    /// disk. The index is stored before this server accepts any entry.
     pub(crate) async fn record_first_leader_index(self: &Arc<Self>, known: Option<LogId>) -> io::Result<()> {
         self.store.advance_readiness(Readiness::Behind);
         if !self.abstention().awaits_leader {

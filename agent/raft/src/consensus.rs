@@ -147,7 +147,8 @@ pub(crate) struct Inner {
     pub(crate) storing: tokio::sync::Mutex<()>,
     pub(crate) log: LogStore,
     pub(crate) admission: Admission,
-    /// The newest leader (by vote) whose messages this server has rejected because the local disk accepts no writes.
+    /// A hint about the current leader. While the local disk accepts no writes, this server rejects messages from
+    /// leaders, and records the newest vote of those leaders here.
     pub(crate) leader_hint: watch::Sender<Option<Vote>>,
     pub(crate) store: Arc<Store>,
     /// Whether this server is the only voter, is the leader, and has applied all entries from before its election.
@@ -198,7 +199,7 @@ impl Consensus {
         Leadership { leader, is_self, term: metrics.vote.leader_id.term }
     }
 
-    /// The current term, if this server was a candidate in it.
+    /// Returns the current term if this server was a candidate in that term.
     pub fn current_term_if_campaigned(&self) -> Option<u64> {
         let candidate = self.inner.raft.server_metrics().borrow_watched().vote.leader_id;
         (candidate.voted_for == self.inner.raft_id).then_some(candidate.term)
@@ -369,8 +370,8 @@ impl Inner {
         if in_log == 0 { self.abstention().standing.cluster } else { in_log }
     }
 
-    /// Returns the Raft ID of the current leader. Raft's metrics alone can be stale: they show a new leader, even this
-    /// server, only after Raft has stored a vote.
+    /// Returns the Raft ID of the current leader. Raft's metrics are not sufficient, because they can be stale: they
+    /// show a new leader only after Raft has stored a vote, even if the new leader is this server.
     pub(crate) fn current_leader(&self, metrics: &RaftServerMetrics<TypeConfig>) -> Option<u64> {
         if self.alone.load(Ordering::Acquire) {
             return Some(self.raft_id);

@@ -32,8 +32,8 @@ const ENTRY_OVERHEAD_BYTES: usize = size_of::<(Entry, usize)>() + size_of::<Prop
 /// The maximum encoded size of the entries in one replication message. The first entry is always included.
 const MESSAGE_BYTES_MAX: usize = 1 << 20;
 
-/// The commit index is normally stored together with the next write. If it stays unchanged for this long, it is written
-/// by itself.
+/// How long the commit index must stay unchanged before it is stored in a separate write. Normally, the commit index is
+/// stored together with the next write.
 const COMMIT_SYNC_DELAY: Duration = Duration::from_secs(1);
 
 /// A summary of the entries that are in the log but not applied.

@@ -27,8 +27,8 @@ use crate::types::{
     ApplyResponse, Entry, LogId, Payload, SharedProposal, Snapshot, SnapshotMeta, StoredMembership, TypeConfig,
 };
 
-/// The number of unrelated log entries after which an unfinished restore stops deferring snapshots. The entries are
-/// counted from the latest entry of the restore.
+/// An unfinished restore defers snapshots. The deferral ends once this many unrelated log entries have followed the
+/// restore's latest entry.
 const SNAPSHOT_DEFERRAL_ENTRIES_MAX: u64 = 10_000;
 
 /// The state machine, which is the only writer of the replicated state.

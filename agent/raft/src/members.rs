@@ -81,9 +81,9 @@ impl Consensus {
     /// Forms a cluster of `servers`, which must include this server. Every server calls this method with the same set,
     /// and repeats the call while [`Consensus::servers`] is empty.
     ///
-    /// Only the server with the lowest Raft ID writes anything, so that servers that disagree about the set cannot form
-    /// two clusters with one ID. That server chooses the cluster ID, and the others replicate from it. Returns whether
-    /// this server formed the cluster.
+    /// Only the server with the lowest Raft ID writes anything. This rule prevents two clusters with the same ID if the
+    /// servers disagree about the set. The writing server chooses the cluster ID, and the other servers replicate its
+    /// log. Returns whether this server formed the cluster.
     ///
     /// # Errors
     /// Returns [`ChangeError::Refused`] if this server is not among `servers`, and [`ChangeError::Unknown`] if Raft has

@@ -6,7 +6,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tokio::sync::Notify;
 
-/// The amount added to the count for each caller that blocks new proposals. It exceeds any possible number of requests.
+/// The amount added to the count for each caller that blocks new proposals. The amount exceeds any possible number of
+/// requests in flight.
 const BLOCKER_INCREMENT: usize = 1 << 24;
 
 /// Tracks in-flight proposals and whether new ones may start.

@@ -7,8 +7,8 @@
 //! form a quorum. Because of the new ID, the old and the new cluster reject each other's messages, and the new leader
 //! does not add the old members.
 //!
-//! Only one server is recovered, because logs that end at different points are different histories. The others join
-//! with empty data directories.
+//! Only one server is recovered, because logs that end at different points are different histories. The other servers
+//! then join the new cluster with empty data directories.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -35,7 +35,7 @@ pub enum RecoverError {
     /// The disk failed or contains invalid data.
     #[error("could not read or write the raft log: {0}")]
     Disk(io::Error),
-    /// No cluster was ever joined or formed.
+    /// This server has never joined or formed a cluster.
     #[error("there is nothing to recover because this server was never a member of a cluster")]
     Empty,
     /// The log was set aside as damaged.
@@ -134,7 +134,8 @@ impl SurvivingServer {
         self.cluster
     }
 
-    /// Makes the server the only member of `cluster`, which must be a new ID. The disk can be closed afterwards.
+    /// Makes the server the only member of a new cluster with the ID `cluster`. That ID must be new. The disk can be
+    /// closed afterwards.
     ///
     /// # Errors
     /// Returns an error if the disk fails. In that case, run the recovery again.

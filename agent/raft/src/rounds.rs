@@ -114,7 +114,8 @@ mod tests {
 
     use super::*;
 
-    /// Returns a request function that takes one second and returns its call count.
+    /// Returns a request function. Each call of that function takes one second and yields the call's number, starting
+    /// at 1.
     fn counting_request()
     -> impl Fn() -> std::pin::Pin<Box<dyn Future<Output = Option<u32>> + Send>> + Clone + Send + 'static {
         let asked = Arc::new(AtomicU32::new(0));

@@ -55,8 +55,8 @@ impl Consensus {
     /// Dropping the future does not undo the message's effects.
     ///
     /// # Errors
-    /// [`RpcRejection`]: the message had no effect. Report this to the sender as
-    /// [`crate::network::TransportError::Refused`].
+    /// Returns an [`RpcRejection`] if the message is rejected, in which case the message had no effect. Report the
+    /// rejection to the sender as [`crate::network::TransportError::Refused`].
     pub async fn handle(&self, rpc: Rpc, message: &[u8]) -> Result<Vec<u8>, RpcRejection> {
         let (envelope, body) = split_envelope(message)?;
         self.inner.check_envelope(envelope)?;

@@ -84,7 +84,8 @@ impl SnapshotStore {
         Ok(())
     }
 
-    /// Fails if the snapshot would not fit, which prevents a write that would only fill the disk.
+    /// Fails if the snapshot would not fit on the disk. This check avoids a write that would fill the disk and then
+    /// fail.
     fn check_space(&self, size_bytes: u64) -> io::Result<()> {
         let (needed, free) = (size_bytes.saturating_add(RESERVED_FREE_SPACE_BYTES), self.meter.health.free_bytes());
         if needed <= free {
@@ -264,7 +265,8 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
             }
             Err(error) => return Err(error),
         };
-        // Raft uses only the position. To send a snapshot, Raft reads the current snapshot from the store.
+        // Return empty snapshot data, because Raft uses only the position in `meta`. To send a snapshot, Raft reads the
+        // current snapshot from the store.
         Ok(Snapshot { meta, snapshot: Arc::new(Vec::new()) })
     }
 }

@@ -335,8 +335,8 @@ async fn initial_abstention(
     Abstention::new(standing, is_empty && !bootstrap)
 }
 
-/// Whether this server's last vote was for another server. If so, a server that is alone may have belonged to a larger
-/// cluster, and a former member of that cluster may not know that it was removed.
+/// Whether this server's last vote was for another server. Such a vote means that this server, even if it is the sole
+/// member, may have belonged to a larger cluster. A former member of that cluster may be unaware of its own removal.
 async fn voted_for_another(log: &LogStore, id: u64) -> io::Result<bool> {
     let vote = log.clone().read_vote().await?;
     Ok(vote.is_some_and(|vote| vote.leader_id.voted_for != id))

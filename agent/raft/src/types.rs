@@ -35,7 +35,7 @@ pub(crate) type SnapshotMeta = openraft::alias::SnapshotMetaOf<TypeConfig>;
 pub(crate) type Snapshot = openraft::alias::SnapshotOf<TypeConfig, crate::disk::SnapshotData>;
 pub(crate) type SnapshotResponse = openraft::raft::SnapshotResponse<TypeConfig>;
 
-/// A proposal in the log. Shared, because the log, its ring and the disk all hold it.
+/// A proposal in the log. The proposal is shared, because the log, the log's in-memory ring and the disk all hold it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SharedProposal(pub Arc<Proposal>);
 
@@ -96,7 +96,7 @@ pub(crate) fn cluster_id_of(membership: &Membership) -> u128 {
     membership.nodes().next().map_or(0, |(_, node)| node.cluster)
 }
 
-/// Whether a server is a quorum by itself.
+/// Whether the server `id` is the only voter, and therefore forms a quorum by itself.
 pub(crate) fn is_sole_voter(membership: &Membership, id: u64) -> bool {
     let sets = membership.get_joint_config();
     !sets.is_empty() && sets.iter().all(|voters| voters.len() == 1 && voters.contains(&id))

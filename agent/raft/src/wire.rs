@@ -106,7 +106,7 @@ pub(crate) fn decode_message<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Rpc
 /// Decodes a message as [`crate::Consensus::handle`] would, and discards it. This is the entry point for fuzzing.
 ///
 /// # Errors
-/// [`RpcRejection`]: the message cannot be decoded.
+/// Returns an [`RpcRejection`] if the message cannot be decoded.
 pub fn check_decodable(rpc: Rpc, message: &[u8]) -> Result<(), RpcRejection> {
     let (_, body) = split_envelope(message)?;
     match rpc {

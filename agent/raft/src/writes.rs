@@ -123,8 +123,9 @@ impl Inner {
         tokio::time::sleep(self.timing.election_max).await;
     }
 
-    /// Waits until this server has had no contact with a leader or, if it is the leader, with a quorum. The loss of
-    /// contact must last for the hold time or [`Inner::contact_timeout`], whichever is longer.
+    /// Waits until this server has been out of contact for the hold time or [`Inner::contact_timeout`], whichever is
+    /// longer. For the leader, contact means contact with a quorum. For any other server, it means contact with a
+    /// leader.
     async fn wait_for_contact_loss(&self) {
         let patience = self.hold_time.max(self.contact_timeout());
         let mut left = patience;

@@ -16,7 +16,8 @@ const KEY_PLACEHOLDER: &str = "pkiCert-placeholder-key";
 const ISSUER_PLACEHOLDER: &str = "pkiCert-placeholder-issuer";
 const CHAIN_PLACEHOLDER: &str = "pkiCert-placeholder-chain";
 
-/// The paths of the files that contain each part of a certificate. In each list, the destination comes first.
+/// The paths of the files that contain each part of a certificate. If a list includes the template's destination file,
+/// that file comes first.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CertificateFiles {
     /// The files with the leaf certificate.

@@ -138,8 +138,8 @@ impl Renderer {
         mut begin: impl FnMut(usize) -> Option<G>,
     ) -> Step {
         let mut step = Step::default();
-        // The dependencies that any template started or stopped reading. Within one step, one template may stop reading
-        // a dependency that another starts reading.
+        // The dependencies that any template started or stopped reading. They are collected for the whole step, because
+        // one template may stop reading a dependency that another template starts reading.
         let mut touched: BTreeMap<Arc<Dependency>, bool> = BTreeMap::new();
         // Debounce only once every template has been rendered or deferred, so that the first render is not delayed.
         let collects = self.entries.iter().all(|entry| entry.was_rendered || entry.is_put_off);
@@ -190,7 +190,8 @@ impl Renderer {
             match (was_read, self.readers.contains_key(&dependency)) {
                 (false, true) => step.watch.push(dependency),
                 (true, false) => {
-                    // The value is kept until the end of the step, because the caller would not send it again.
+                    // Remove the value only here, at the end of the step. A later template in this step might have
+                    // started to read the dependency, and the caller would not have sent the value again.
                     self.facts.remove(&dependency);
                     step.forget.push(dependency);
                 }
@@ -275,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_is_kept_if_one_template_stops_reading_it_and_another_starts_in_the_same_step() {
+    fn a_value_stays_cached_if_a_second_template_starts_reading_it_just_as_the_first_stops() {
         let sources = [
             r#"{{ if eq (key "owner") "0" }}{{ key "a" }}{{ end }}"#,
             r#"{{ if eq (key "owner") "1" }}{{ key "a" }}{{ end }}"#,

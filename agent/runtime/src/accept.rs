@@ -56,7 +56,7 @@ pub async fn accept_connections(
 #[derive(Clone, Default)]
 pub struct ConnectionsPerAddress(Arc<Mutex<BTreeMap<IpAddr, usize>>>);
 
-/// A guard that counts one connection until dropped.
+/// A guard that keeps one connection in its source address's count until the guard is dropped.
 pub struct ConnectionSlot {
     counts: ConnectionsPerAddress,
     address: IpAddr,

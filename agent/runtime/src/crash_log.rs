@@ -23,8 +23,8 @@ use crate::env::{Clock, SystemClock};
 
 const FILE_NAME: &str = "crash-log";
 
-/// The maximum number of log lines to save. This limit is higher than the number of lines that fit into a slot of the
-/// file.
+/// The maximum number of log lines to save. The file has a fixed-size slot for these lines, which fills up before this
+/// limit is reached.
 const SAVED_LINES_MAX: usize = 128;
 
 /// How long a panicking thread waits for a lock. The wait is bounded because that thread may already hold the lock.
@@ -59,8 +59,9 @@ impl InMemoryLog {
     }
 }
 
-/// Reads the crashes of earlier processes from `data_dir`, and starts to save this process's last lines there. Creates
-/// the file only if `may_create` is set. Does nothing if the file is already open. Blocks.
+/// Reads the crashes of earlier processes from the crash log file in `data_dir`, and starts to save this process's last
+/// log lines to that file. Creates the file only if `may_create` is set. Does nothing if the file is already open.
+/// Blocks.
 pub fn start(data_dir: &Path, may_create: bool) {
     let mut file = FILE.lock();
     if file.is_some() || !may_create && !data_dir.join(FILE_NAME).exists() {

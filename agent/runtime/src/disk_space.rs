@@ -3,8 +3,8 @@
 use std::io;
 use std::path::Path;
 
-/// The bytes that this process may still write below `directory`, which need not exist yet. A file system that reports
-/// no size counts as unlimited. This function blocks.
+/// Returns how many more bytes this process can write under `directory`. The directory need not exist yet. A file
+/// system that reports no size counts as unlimited. This function blocks.
 ///
 /// # Errors
 /// The file system cannot be queried.

@@ -84,7 +84,7 @@ impl Draft {
 }
 
 /// Locks the draft at `path` to take ownership of it. Only the owner may remove or rename a draft; otherwise one writer
-/// could commit another writer's incomplete file. Also succeeds if the file system does not support locks.
+/// could commit another writer's incomplete file. A file system without support for locks does not cause an error.
 fn lock(file: &File, path: &Path) -> io::Result<()> {
     let is_locked = matches!(file.try_lock(), Err(TryLockError::WouldBlock));
     if is_locked || file.metadata()?.ino() != fs::symlink_metadata(path)?.ino() {

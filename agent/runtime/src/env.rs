@@ -59,9 +59,9 @@ pub trait Listener: Send + Sync {
     /// The bound address, with port zero resolved.
     fn local_address(&self) -> ListenAddress;
 
-    /// Enables keepalive probes on connections that are accepted later. Probing starts after 30 idle seconds, and a
-    /// connection fails after 2 minutes without a response. Avoid this on a metered uplink, because the probes cause
-    /// too much traffic.
+    /// Enables keepalive probes on connections that are accepted after this call. Probing starts after 30 idle seconds,
+    /// and a connection fails after 2 minutes without a response. Do not call this method on a metered uplink, because
+    /// the probes cause too much traffic.
     ///
     /// # Errors
     /// The OS rejects a socket option.

@@ -53,7 +53,8 @@ pub fn report_if_spawn_shortage(error: &io::Error) {
 
 /// Waits until `listener` may accept a connection without using the descriptors that are reserved for checks and files.
 ///
-/// The kernel assigns the lowest free descriptor, so duplicating `listener` shows how many descriptors are in use.
+/// The kernel assigns the lowest free descriptor number. This function therefore duplicates `listener`, and takes the
+/// duplicate's number as the count of descriptors in use.
 pub async fn wait_for_unreserved_descriptor(listener: &impl AsFd) {
     let is_available = || {
         let lowest_free = fcntl_dupfd_cloexec(listener, 0).ok().and_then(|fd| u64::try_from(fd.as_raw_fd()).ok());
@@ -95,8 +96,8 @@ pub async fn run_detecting_shortage<T>(
     WORK_HIT_SHORTAGE.scope(Cell::new(false), observed).await
 }
 
-/// Keeps one thread for file access alive, and never returns. When no more threads can be started, Tokio queues
-/// blocking work for an existing thread, but panics if it has no such thread.
+/// Keeps one of Tokio's blocking threads alive for file access, and never returns. When the process cannot start
+/// another thread, Tokio queues blocking work for an existing blocking thread, but panics if none exists.
 pub async fn keep_blocking_thread_alive() {
     loop {
         // Ignore the error, which occurs only while the runtime shuts down.

@@ -80,7 +80,8 @@ impl FairQueue {
         tokio::time::sleep(time).await;
     }
 
-    /// Waits for at least `requested` units, or for the whole capacity if that is smaller.
+    /// Waits until `job` can acquire its units, and returns the permit. The job gets `requested` units, or the number
+    /// recorded from its last run if that is larger. The number is capped at the queue's capacity.
     pub async fn acquire(self: &Arc<Self>, job: String, requested: u32) -> Permit {
         let last = self.history().get(&job).copied().unwrap_or_default();
         let units = requested.max(last.units).min(self.capacity);

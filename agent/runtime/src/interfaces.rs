@@ -45,7 +45,7 @@ impl Interface {
         }
     }
 
-    /// The address in CIDR notation, or without a prefix if the prefix covers the whole address.
+    /// The address in CIDR notation. The prefix length is omitted if it is /32 for IPv4 or /128 for IPv6.
     pub fn to_cidr_string(&self) -> String {
         let bits = if self.address.is_ipv4() { 32 } else { 128 };
         if self.prefix == bits { self.address.to_string() } else { format!("{}/{}", self.address, self.prefix) }
@@ -92,7 +92,8 @@ fn default_route_interface(routes: &str) -> Option<&str> {
     })
 }
 
-/// Whether an interface is a bridge that is not connected to any network device, such as a container engine's bridge.
+/// Whether an interface is a bridge without a connection to any network device. A container engine's bridge is an
+/// example.
 fn is_host_only_bridge(name: &str) -> bool {
     let interfaces = Path::new("/sys/class/net");
     let entries = |folder: PathBuf| Some(fs::read_dir(folder).ok()?.flatten().map(|entry| entry.file_name()));

@@ -73,8 +73,8 @@ pub fn read(path: &Path) -> io::Result<Vec<u8>> {
     read_validated(path, |_| true)
 }
 
-/// Reads a file as [`read`] does, but edited content replaces the copies only if it passes `is_valid`. Invalid content
-/// is still returned, and the caller rejects it.
+/// Reads a file as [`read`] does. If the file was edited, its copies are updated only if the new content passes
+/// `is_valid`. Invalid content is still returned, and the caller rejects it.
 ///
 /// # Errors
 /// The file cannot be read, or its correct content is unknown; see [`inspect`].

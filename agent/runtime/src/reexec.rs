@@ -6,12 +6,12 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 
 /// The environment variables that mimalloc reads once at startup. The first sets how long freed memory is retained, in
-/// milliseconds (default 1000). The second sets how many allocations a thread makes before it reclaims those of its
-/// blocks that other threads have freed (default 10000).
+/// milliseconds (default 1000). The second applies to blocks that one thread allocated and another thread freed: it
+/// sets how many allocations the owning thread makes before reclaiming those blocks (default 10000).
 const EAGER_RELEASE_VARIABLES: [(&str, &str); 2] = [("MIMALLOC_PURGE_DELAY", "0"), ("MIMALLOC_GENERIC_COLLECT", "100")];
 
-/// Re-executes with the allocator set to return freed memory to the OS immediately, unless the allocator is already
-/// configured.
+/// Re-executes this binary with allocator settings that return freed memory to the OS immediately. Does nothing if the
+/// environment already configures either setting.
 ///
 /// By default, memory is released only when the thread that freed it allocates again, so an idle agent keeps its peak
 /// usage. This function returns only if there is nothing to do or the exec fails.
@@ -38,7 +38,8 @@ pub fn restart_process() -> io::Error {
     }
 }
 
-/// Re-executes under the name `lictor`, with other arguments and an additional variable. Returns only on failure.
+/// Re-executes this binary under the name `lictor`, with `arguments` as its new arguments. Adds `variable`, if given,
+/// to the environment. Returns only on failure.
 pub fn reexec_with(arguments: &[String], variable: Option<(&str, OsString)>) -> io::Error {
     match current_exe_command("lictor".into(), arguments.iter().map(OsString::from)) {
         Ok(mut program) => program.envs(variable).exec(),

@@ -315,7 +315,7 @@ mod tests {
     const CONTENT: &[u8] = b"0123456789";
 
     #[tokio::test]
-    async fn a_download_resumes_after_a_restart_and_skips_repeated_bytes_and_chunks_that_leave_a_gap() {
+    async fn a_download_resumes_after_a_restart_and_ignores_duplicate_bytes_and_out_of_order_chunks() {
         let (disk, blob) = (tempfile::tempdir().unwrap(), BlobRef::of(CONTENT));
         assert_eq!(FileStore::new(Some(disk.path())).append(blob, 0, CONTENT[..4].to_vec()).await.unwrap(), 4);
 

@@ -85,7 +85,8 @@ impl Resolver {
     }
 
     async fn start_lookup(self: &Arc<Self>, name: &str) -> io::Result<PendingLookup> {
-        // `localhost` needs no name server, so its lookup does not queue behind lookups that need a name server.
+        // Skip the queue for `localhost`, because resolving it needs no name server and should not wait for lookups
+        // that do.
         let permit = if is_localhost(name) { None } else { Some(self.threads.acquire(name.to_owned(), 1).await) };
         let mut pending = self.pending();
         if let Some(running) = pending.get(name) {

@@ -26,16 +26,16 @@ fn grace_period(fault: DataFault) -> Duration {
 struct FailureStreak {
     fault: DataFault,
     since: Instant,
-    /// The error to report, set by the first attempt that fails after the grace period.
+    /// The error to report. It is `None` until a read fails after the grace period.
     error: Option<DataError>,
 }
 
-/// The dependencies whose last attempt failed.
+/// The dependencies whose last read failed.
 #[derive(Default)]
 pub struct DataErrors(BTreeMap<Arc<Dependency>, FailureStreak>);
 
 impl DataErrors {
-    /// Records the result of an attempt.
+    /// Records the result of an attempt to read a dependency.
     pub fn observe(&mut self, update: &Update, now: Instant) {
         match update {
             Update::Known(dependency, _) | Update::Recovered(dependency) => _ = self.0.remove(dependency),

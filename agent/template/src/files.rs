@@ -121,7 +121,8 @@ impl StagedFile {
         &self.beside
     }
 
-    /// Converts the staged file into an entry of a group transaction. The transaction keeps the previous file as `old`.
+    /// Converts the staged file into an entry for the transaction that replaces a template group's files. The entry's
+    /// `old` field is the path at which the transaction keeps the previous file.
     pub fn into_replaced(mut self) -> ReplacedFile {
         let mut old = self.beside.as_os_str().to_owned();
         old.push(".old");

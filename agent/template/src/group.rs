@@ -57,7 +57,7 @@ pub struct ReplacementResult {
     pub name: String,
     /// The indexes of the group's templates.
     pub places: Vec<usize>,
-    /// `Ok` holds whether any file changed. `Err` holds the error, and means that all files are unchanged.
+    /// `Ok(true)` if any file changed, and `Ok(false)` if none did. After an `Err`, all files are unchanged.
     pub outcome: Result<bool, String>,
 }
 
@@ -163,8 +163,8 @@ impl Groups {
     }
 }
 
-/// Returns a group's name for use in messages. A `for_each` template may form its own group, whose name starts with
-/// `for_each` and is returned unchanged.
+/// Returns `group NAME`, for use in messages. A `for_each` template may form its own group. The name of such a group
+/// starts with `for_each`, and is returned without the `group` prefix.
 pub fn group_display_name(name: &str) -> String {
     if name.starts_with("for_each ") { name.to_owned() } else { format!("group {name}") }
 }
@@ -233,7 +233,7 @@ impl ReplacementTask {
                 replacing.await
             }
         };
-        // Only warn if the release fails, because the lock's session will expire anyway.
+        // A failed release causes just a warning, because the lock's session will expire anyway.
         if let Err(reason) = keys.release().await {
             self.warn(&format!("could not release the reload lock: {reason}"));
         }

@@ -74,7 +74,7 @@ impl SessionLogState {
         self.waiting_due
     }
 
-    /// Logs which missing data keeps the child process from starting.
+    /// Logs the names of the missing dependencies that keep the child process from starting.
     pub fn log_missing_data(&mut self) {
         self.waiting_due = None;
         let missing: BTreeSet<&Dependency> = self.missing.values().flatten().collect();

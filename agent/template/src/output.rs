@@ -23,8 +23,8 @@ use super::writing::{WriteError, WriteOutcome, write_template};
 /// The maximum number of concurrent file writes. Each write blocks on the disk.
 const CONCURRENT_WRITES_MAX: usize = 16;
 
-/// The maximum time for which the first write waits until all of a hub's templates have rendered. If they render
-/// in time, all files of a revision are in place before any command runs, and a shared command runs only once.
+/// The maximum time that the first write is delayed so that all of a hub's templates can render. If they render in
+/// time, all files of a revision are in place before any command runs, and a shared command runs only once.
 const FIRST_WRITE_DELAY_MAX: Duration = Duration::from_secs(3);
 
 /// Rendered output, by the template's position.
@@ -150,7 +150,7 @@ impl<'a> Output<'a> {
         }
     }
 
-    /// Records the result of a retry, without overwriting the error of a later render or check.
+    /// Records the result of a retried command, without overwriting an error from a more recent render or check.
     fn record_retry_result(&self, place: usize, result: &Result<(), String>) {
         if let Some(states) = &self.runner.states {
             states.note(place, |state| {

@@ -32,7 +32,7 @@ pub struct PluginTemplate {
     pub subject: String,
     /// The input of the plugin.
     pub request: RenderRequest,
-    /// Whether errors must not quote values.
+    /// Whether data values must be left out of error messages.
     pub hides_values: bool,
 }
 

@@ -36,7 +36,7 @@ pub fn expand_command(command: &str, src: &str, dest: &str) -> Result<String, St
     printed.map(|text| String::from_utf8_lossy(&text).into_owned()).map_err(|error| error.to_string())
 }
 
-/// Starts a command. Before each attempt to start a process, `configure` is called with a flag that is true if the
+/// Starts a command. Before each attempt to start a process, calls `configure`, whose second argument is true if the
 /// process is a shell.
 ///
 /// A command that is a single string is a shell command line. If the line has at most `words_max` words and no shell

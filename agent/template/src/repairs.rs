@@ -83,7 +83,8 @@ struct WatchedFiles {
 }
 
 impl WatchedFiles {
-    /// Reads the files only if their metadata has changed. This function blocks.
+    /// Updates `is_intact`. Skips reading the files if they were intact and their metadata is unchanged. This function
+    /// blocks.
     fn scan(&mut self, template: &TemplateSettings) {
         let fingerprint = |file: PlannedFile<'_>| {
             let found = fs::metadata(file.path).ok()?;

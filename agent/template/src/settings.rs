@@ -115,8 +115,7 @@ pub struct TemplateSettings {
     /// retried until it succeeds, even if the file is unchanged, and local changes to its files are repaired. Set for
     /// templates that come from a hub.
     pub ledger: Option<crate::Ledger>,
-    /// The name under which the site's `fleet.commands` lists the `exec` command. Set for templates that come from a
-    /// hub.
+    /// The name of the `exec` command in the site's `fleet.commands`. Set for templates that come from a hub.
     pub command_name: String,
     /// The minimum and maximum time to batch changes before rendering.
     pub wait: Option<DebounceSettings>,
@@ -159,8 +158,8 @@ pub fn load(paths: &[String], flags: &Map<String, Value>) -> Result<Settings, St
     validate_and_assign_groups(decode(keys)?)
 }
 
-/// Prefixes an error message with the file name and a line number. The message starts with the name of a key, and the
-/// line number is where that key appears in `text`.
+/// Prefixes the error message `reason` with the file name and, if possible, a line number. `reason` starts with the
+/// name of a key, and the line number is where that key appears in `text`.
 fn with_error_location(file: &str, text: &str, reason: &str) -> String {
     let path = reason.split([' ', ':']).next().unwrap_or_default();
     let key = path.rsplit('.').next().unwrap_or_default();
@@ -525,7 +524,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_include_the_file_name_and_line_number_and_key() {
+    fn config_errors_identify_the_location_of_the_invalid_setting() {
         for (text, expected) in [
             (
                 "template {\n  contents = \"x\"\n  for_each = \"services\"\n  destination = \"/etc/a\"\n}",

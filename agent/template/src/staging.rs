@@ -51,8 +51,8 @@ impl RenderedOutput {
         RenderedOutput { own, files: combine_writes(rendering.files) }
     }
 
-    /// Converts a plugin's output. A file without a path is written to `destination`, and the other files are written
-    /// under `destination`.
+    /// Converts a plugin's output. A file without a path is written to `destination` itself. The path of any other file
+    /// is relative to `destination`.
     pub fn of_plugin(made: Vec<File>, destination: &str) -> RenderedOutput {
         let mut product = RenderedOutput::default();
         for file in made {
@@ -110,7 +110,8 @@ impl RenderedOutput {
     }
 }
 
-/// Combines the writes to each path, so that a file is replaced once, and only if its final content differs.
+/// Merges all writes to the same path, so that each file is replaced at most once, and only if its final content
+/// differs from its current content.
 fn combine_writes(writes: Vec<FileToWrite>) -> Vec<FileToWrite> {
     let (mut files, mut positions) = (Vec::<FileToWrite>::new(), BTreeMap::new());
     for write in writes {
@@ -162,8 +163,8 @@ fn install_all(staged: Vec<StagedFile>) -> Result<bool, String> {
     staged.into_iter().try_for_each(StagedFile::install).map(|()| changed)
 }
 
-/// Rejects the output of a confined template if any file would be outside the sandbox, would be hidden, or would keep a
-/// setuid bit. Hidden names are reserved for staged files and group journals.
+/// Rejects the output of a confined template if any file would be outside the sandbox, would be hidden, or would
+/// replace a setuid, setgid or special file. Hidden names are reserved for staged files and group journals.
 pub fn check_confinement(template: &TemplateSettings, product: &RenderedOutput) -> Result<(), String> {
     if !template.is_confined {
         return Ok(());
@@ -358,7 +359,7 @@ mod tests {
     use crate::settings::decode_agent_templates;
     use crate::switch::FileTransaction;
 
-    /// Stages one file per element in `folder`, as an agent's `for_each` template would.
+    /// Stages one file in `folder` for each of `names`, as an agent's `for_each` template would.
     fn stage_for_each_files(
         folder: &Path,
         for_each: &str,

@@ -65,7 +65,7 @@ pub trait DataSource: Send + Sync {
     }
 }
 
-/// Whether a dependency's value must pass [`DataSource::wait_until_keys_usable`].
+/// Whether [`DataSource::wait_until_keys_usable`] must succeed before a dependency's value is used.
 pub(crate) fn reads_keys(dependency: &Dependency) -> bool {
     matches!(dependency, Dependency::Key { .. } | Dependency::Keys { .. })
 }

@@ -72,7 +72,7 @@ enum State {
     Open(Box<TlsStream<PrefixedStream>>),
     /// A plaintext connection.
     Plain(PrefixedStream),
-    /// The client was rejected and may still be sending.
+    /// The client was rejected, but may still be sending data.
     Refused(PrefixedStream),
     Over,
 }
@@ -176,7 +176,7 @@ impl InboundStream {
 
 impl AsyncRead for InboundStream {
     fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        // Keep draining a rejected client, so that it can read the rejection message.
+        // Keep reading from a rejected client, so that the client can receive the rejection message.
         if let State::Refused(begun) = &mut self.state {
             return Pin::new(begun).poll_read(context, into);
         }

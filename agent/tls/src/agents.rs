@@ -37,7 +37,8 @@ enum ClientAuthRequirement {
     Nothing,
     /// A trusted certificate with any name.
     Certificate,
-    /// A certificate that names the agent's role. Only servers can take part in Raft.
+    /// A certificate whose name identifies the connecting agent as a server or a client. Only servers can take part in
+    /// Raft.
     Role,
 }
 
@@ -244,7 +245,8 @@ impl AgentTls {
         }
     }
 
-    /// Subscribes to TLS configuration changes, which make open connections outdated.
+    /// Subscribes to changes of the TLS configuration. After a change, the connections that are already open use an
+    /// outdated configuration.
     pub fn changes(&self) -> TlsChanges {
         TlsChanges(self.in_use.subscribe(), Arc::clone(&self.changed))
     }

@@ -77,8 +77,8 @@ impl Certificate {
     }
 }
 
-/// Returns whether a certificate can act as a CA. Certificates before X.509 version 3 always can, because they have no
-/// basic constraints.
+/// Returns whether a certificate can act as a CA. X.509 version 1 and 2 certificates can always act as a CA, because
+/// they have no basic constraints.
 pub fn can_act_as_ca(der: &[u8]) -> bool {
     Certificate::read(der).is_some_and(|certificate| certificate.is_ca || certificate.version < 3)
 }

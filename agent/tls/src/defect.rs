@@ -1,5 +1,5 @@
-//! Determines why other agents would reject this agent's certificate. The result is reported by `validate` and
-//! `reload`, and in the log.
+//! Determines why other agents would reject this agent's certificate. The reason appears in the log, and in the output
+//! of the `validate` and `reload` commands.
 
 use std::fmt;
 use std::sync::Arc;

@@ -43,7 +43,8 @@ pub enum UrlError {
     UnsupportedScheme,
 }
 
-/// The CA certificates of a [`Client`] are missing or malformed. The message is worded to follow the name of a setting.
+/// The CA certificates of a [`Client`] are missing or malformed. The caller should put the name of a setting in front
+/// of the message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("must contain CA certificates in PEM format")]
 pub struct InvalidCaError;

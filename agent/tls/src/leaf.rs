@@ -38,7 +38,8 @@ impl LeafCertificate {
         }
     }
 
-    /// Whether `name` is the common name, or an alternative host name, email address or IP address.
+    /// Whether `name` is the certificate's common name or one of its subject alternative names (a host name, an email
+    /// address or an IP address).
     pub fn has_name(&self, name: &str) -> bool {
         parse(&self.0).is_some_and(|leaf| {
             let mut common = leaf.subject().iter_common_name().filter_map(|common| common.as_str().ok());

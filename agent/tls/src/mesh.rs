@@ -172,7 +172,7 @@ mod tests {
             let chain = [CertificateDer::from_pem_slice(other.certificate.as_bytes()).unwrap()];
             tls.unwrap().verify_chain_and_get_names(&chain, &SystemClock).is_ok()
         };
-        // On the time scale of `days`, the system clock is at day 1.
+        // In the day numbers that `days` takes, the current system time is day 1.
         let others = [days(9, 12), days(11, 14), days(0, 3)];
         assert_eq!(others.map(|other| accepts(days(10, 13), other)), [true, true, false]);
         assert_eq!(others.map(|other| accepts(days(0, 3), other)), [false, false, true]);

@@ -43,8 +43,8 @@ pub struct PortTls {
     /// rejected.
     in_use: ArcSwapOption<ActivePortTls>,
     /// The sources of the certificate. The lock is held during a change, so that a reload and a renewal cannot undo
-    /// each other. The value is `None` until the settings are loaded. Otherwise, installing an issued certificate could
-    /// let the port accept clients before `verify_incoming` is known.
+    /// each other. The value is `None` until the settings are loaded, so that installing an issued certificate cannot
+    /// make the port accept clients before `verify_incoming` is known.
     sources: Mutex<Option<CertificateSources>>,
 }
 
@@ -127,8 +127,8 @@ impl PortTls {
         Box::new(TlsListener { listener, tls: Arc::clone(self), handshake_timeout, refusal })
     }
 
-    /// Builds a configuration for another listener, which always presents this port's current certificate, even after a
-    /// reload. That listener offers `protocol` through ALPN and requests no client certificate.
+    /// Builds a TLS configuration for another listener. That listener always presents this port's current certificate,
+    /// even after a reload. It offers `protocol` through ALPN and requests no client certificate.
     ///
     /// # Errors
     /// rustls supports none of the TLS versions that `protocols` allows.

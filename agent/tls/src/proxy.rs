@@ -161,7 +161,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_no_proxy_setting_supports_domains_and_addresses_and_ports() {
+    fn the_no_proxy_setting_can_match_a_domain_or_an_ip_address_or_a_host_with_a_port() {
         for (no_proxy, hub, is_direct) in [
             ("", "hub.example", false),
             ("*", "hub.example", true),

@@ -52,7 +52,7 @@ pub enum VerifyError {
     RootsExpired,
 }
 
-/// A server's WAN certificate, and the CAs that it trusts without an invitation.
+/// A server's WAN certificate, and the CAs whose certificates the server accepts without an invitation.
 #[derive(Debug)]
 pub struct WanTls {
     own: OwnCertificate,
@@ -112,8 +112,8 @@ impl WanTls {
         Ok(config)
     }
 
-    /// Builds the configuration for the hub's end of a TCP tunnel. The handshake inside the tunnel exchanges the
-    /// certificate chains.
+    /// Builds the configuration for the hub's end of a TCP tunnel. The certificate chains are exchanged in a second
+    /// handshake, which runs inside the tunnel.
     ///
     /// # Errors
     /// The certificate can't be used.
@@ -127,8 +127,8 @@ impl WanTls {
         Ok(config)
     }
 
-    /// Builds the configuration for the site's end of a TCP tunnel. It authenticates neither side, because the
-    /// handshake inside the tunnel does.
+    /// Builds the configuration for the site's end of a TCP tunnel. This configuration authenticates neither side,
+    /// because a second handshake inside the tunnel authenticates both.
     ///
     /// # Errors
     /// TLS 1.3 is unavailable.

@@ -1,7 +1,7 @@
 //! Verifies servers against the system's CA bundle, and rereads the bundle when a server's issuer is unknown.
 //!
-//! A device may get its bundle after the agent has started. The handshake that triggers the reread still fails, because
-//! a verifier cannot wait for the disk.
+//! The reread is needed because the bundle may be installed on a device after the agent has started. The handshake that
+//! triggers the reread still fails, because a verifier cannot wait for disk I/O.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -70,7 +70,8 @@ impl TransportChoice {
         (self.stalls > 0).then(|| stalled_lifetime_max(keep_alive))
     }
 
-    /// Sets the transport that costs less traffic on this path. It is preferred for as long as it works.
+    /// Sets which transport causes less traffic on this network path. That transport is preferred for as long as it
+    /// works.
     pub fn set_cheaper(&mut self, cheaper: Transport) {
         if cheaper != self.cheaper {
             *self = TransportChoice { cheaper, ..TransportChoice::default() };

@@ -44,13 +44,14 @@ const PENDING_BYTES_MAX: u64 = 8 << 10;
 pub(crate) const STREAM_WINDOW: u32 = 256 << 10;
 pub(crate) const CONNECTION_WINDOW: u32 = 4 << 20;
 
-/// The size of the receive buffer for the datagrams of [`crate::Uplink::keep_nat_open`], which are never read. quinn
-/// counts a few dozen bytes of overhead per datagram, and closes the connection if a single datagram does not fit.
+/// The size of the receive buffer for the datagrams that [`crate::Uplink::keep_nat_open`] sends. The receiver never
+/// reads these datagrams. quinn counts a few dozen bytes of overhead per datagram, and closes the connection if a
+/// single datagram does not fit.
 const DATAGRAM_BUFFER_BYTES: usize = 1 << 10;
 
-/// A site's initial round-trip time estimate. QUIC first retransmits after three times this duration. By then, the site
-/// has given up on an unresponsive address, so dialing such an address costs only two packets: the initial packet and
-/// the close.
+/// A site's initial round-trip time estimate. QUIC sends its first retransmission after three times this duration. By
+/// then, the site has given up on an unresponsive address, so dialing such an address costs only two packets: the
+/// initial packet and the packet that closes the connection.
 const SITE_INITIAL_RTT: Duration = Duration::from_millis(1_100);
 
 /// The maximum jitter that is added to [`SITE_INITIAL_RTT`]. A busy hub postpones handshakes. Without jitter, all

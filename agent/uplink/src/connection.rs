@@ -87,7 +87,7 @@ pub struct Uplink {
 
 pub(crate) struct ConnectionState {
     pub connection: Connection,
-    /// The bytes that [`Uplink::take_uncounted_bytes`] has returned.
+    /// The total of the byte counts that [`Uplink::take_uncounted_bytes`] has returned.
     pub counted_bytes: AtomicU64,
     path: NetworkPath,
     is_site: bool,
@@ -143,7 +143,7 @@ impl Uplink {
         self.shared.is_site
     }
 
-    /// Reports a request to [`Uplink::keep_nat_open`].
+    /// Notifies [`Uplink::keep_nat_open`] that a request was sent or received on the connection.
     pub fn record_request(&self) {
         self.shared.used.notify_one();
     }

@@ -49,8 +49,8 @@ impl Uplink {
         let _ = self.shared.connection.send_datagram(Bytes::from_static(&[0]));
     }
 
-    /// Returns a counter that increases whenever this side's address or port has changed and the other side validates
-    /// the new path.
+    /// Returns a counter that increases whenever the other side validates a new path after a change of this side's
+    /// address or port.
     pub fn address_validations(&self) -> u64 {
         self.shared.connection.stats().frame_rx.path_challenge
     }

@@ -28,8 +28,8 @@ use crate::transfer::{Phase, Transfer};
 /// The bytes that a tunnel may always have in transit, however many other tunnels are stalled.
 pub const TUNNEL_WINDOW_MIN: u32 = 32 << 10;
 
-/// On a site connection, up to this many tunnels each enlarge the connection's windows by a whole stream window.
-/// Version 0.7 needs this capacity, because a stalled tunnel fills its whole stream window in that version. Later
+/// The maximum number of tunnels on a site connection for which the connection's windows grow by a whole stream window
+/// each. Version 0.7 needs this capacity, because a stalled tunnel fills its whole stream window in that version. Later
 /// versions use the capacity for a limited number of fast tunnels.
 const FULL_WINDOW_SITE_TUNNELS: u32 = 64;
 
@@ -194,7 +194,8 @@ struct PrioritizedStream {
     rx: RecvStream,
     sender: Arc<Mutex<Sender>>,
     transfer: Transfer,
-    /// The phase for which a tunnel's priority was set; `None` at the beginning of a transfer.
+    /// The phase that the transfer was in when the tunnel's priority was last set. `None` at the beginning of a
+    /// transfer.
     phase: Option<Phase>,
 }
 
@@ -264,7 +265,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stalled_tunnels_leave_most_of_the_management_window_free() {
+    fn stalled_tunnels_do_not_exhaust_the_window_capacity_reserved_for_management_traffic() {
         let of_sites = [(1, STREAM_WINDOW, true), (64, STREAM_WINDOW, true), (4_096, TUNNEL_WINDOW_MIN, true)];
         for (tunnels, bytes_each, is_site) in of_sites.into_iter().chain([(4_096, STREAM_WINDOW, false)]) {
             let announced = connection_window(tunnels, is_site) / 8 * 7;

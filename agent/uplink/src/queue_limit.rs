@@ -10,7 +10,8 @@ use crate::congestion::WINDOW_MIN;
 /// The time that packets may spend in queues before the window shrinks.
 const QUEUE_DELAY_MAX: Duration = Duration::from_millis(300);
 
-/// If a delay lasts this long although the window is at its minimum, the cause is other traffic or a new route.
+/// How long a queuing delay must persist, with the congestion window at its minimum, before the delay is attributed to
+/// other traffic or a new route.
 const EXTERNAL_DELAY_DETECTION_TIME: Duration = Duration::from_secs(10);
 
 /// An upper bound for the congestion window.

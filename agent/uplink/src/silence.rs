@@ -20,8 +20,8 @@ impl Uplink {
     /// Searches for another hub server whenever a keepalive goes unanswered, following the rules of [`Failover`]. When
     /// those rules require the site to switch servers, closes this connection and returns the result of `search`.
     ///
-    /// `keep_alive` is the keepalive interval that the connection was dialed with. `search` receives the number of
-    /// earlier searches, and returns an unused connection to an authenticated server.
+    /// `keep_alive` is the keepalive interval that the connection was dialed with. `search` is called with the count of
+    /// searches so far, and returns an unused connection to an authenticated server, or `None` if the search fails.
     pub async fn fail_over_when_silent<T, F>(&self, keep_alive: Duration, search: impl Fn(usize) -> F) -> (Uplink, T)
     where
         F: Future<Output = Option<(Uplink, T)>>,

@@ -50,7 +50,8 @@ impl Uplink {
 
     async fn probe_until_silent(&self) {
         let (mut received, mut silence) = (self.acknowledgments_received(), Duration::ZERO);
-        // Do not report a closed connection as stalled, because the exchange then fails with a more precise error.
+        // Do not report a closed connection as stalled, because the exchange in `unless_stalled` fails with a more
+        // precise error in that case.
         while self.has_ended() || silence < self.extend_for_slow_path(SILENCE_MAX) {
             sleep(PROBE_INTERVAL).await;
             let before = std::mem::replace(&mut received, self.acknowledgments_received());

@@ -194,7 +194,7 @@ async fn percent_sent_before_newest_stream(transport: Transport, bytes_each: usi
 }
 
 #[tokio::test]
-async fn a_new_page_sized_transfer_overtakes_earlier_downloads() {
+async fn a_new_100_kb_transfer_overtakes_earlier_downloads() {
     for transport in TRANSPORTS {
         let percent = percent_sent_before_newest_stream(transport, 20_000, true).await;
         assert!(percent < 50, "{percent}");
@@ -228,7 +228,7 @@ async fn the_hub_limits_the_open_streams_and_unread_bytes_of_a_site() {
 }
 
 #[tokio::test]
-async fn closing_a_connection_notifies_the_peer_of_the_reason_and_makes_reads_fail() {
+async fn closing_a_connection_sends_the_reason_to_the_peer_and_makes_reads_fail() {
     for transport in TRANSPORTS {
         let (site, hub) = connected_pair(transport).await;
         echo(&site, &hub, 1).await;

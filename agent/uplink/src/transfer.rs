@@ -32,7 +32,7 @@ pub(crate) enum Phase {
 #[derive(Default)]
 pub(crate) struct Transfer {
     sent_bytes: usize,
-    /// The time since which the stream has had nothing to write.
+    /// The time at which the stream ran out of data to write.
     idle_since: Option<Instant>,
     read_bytes_since_write: usize,
 }

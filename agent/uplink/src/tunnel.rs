@@ -1,7 +1,8 @@
 //! Carries QUIC packets inside TLS over TCP. Each packet is prefixed with its length as a big-endian `u16`.
 //!
-//! Streams therefore behave the same on both transports, and there is no second multiplexer to maintain. The tunnel
-//! applies backpressure and never drops a packet of its connection, so QUIC does not repeat TCP's retransmissions.
+//! Because QUIC also runs over TCP, streams behave the same on both transports, and there is no second multiplexer to
+//! maintain. The tunnel applies backpressure and never drops a packet of its QUIC connection, so QUIC does not repeat
+//! TCP's retransmissions.
 //!
 //! The outer TLS session exists for firewalls, proxies and SNI routers, and authenticates neither side. The inner QUIC
 //! handshake is end to end. Each tunnel has its own endpoint, so a tunnel cannot reach another site's connection.

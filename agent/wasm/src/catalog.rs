@@ -11,8 +11,8 @@ pub use agent_core::plugin::render::DataDependency;
 /// The pending result of a catalog query.
 pub type CatalogFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T, CatalogFailure>> + Send + 'a>>;
 
-/// The data source of renderers. An empty `datacenter` means the local datacenter. The host bounds the run time and the
-/// guest's memory; the implementation must bound its own resources.
+/// The source of the data that renderers read. An empty `datacenter` means the local datacenter. The plugin host limits
+/// the duration of a run and the guest's memory, but an implementation of this trait must limit its own resource use.
 pub trait Catalog: Send + Sync {
     /// Returns the instances of a service, sorted by node and ID. If `tag` is not empty, returns only instances with
     /// that tag. If `passing` is set, returns only passing instances.

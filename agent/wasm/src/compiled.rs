@@ -1,7 +1,7 @@
 //! The cache of compiled code, and the only `unsafe` in the workspace.
 //!
-//! wasmtime cannot validate native code, so the author of that code controls this process. Each loader is sound because
-//! it accepts only code of known origin:
+//! wasmtime cannot validate native code, so the author of any loaded native code controls this process. Each loader is
+//! sound because it accepts only code of known origin:
 //!
 //! - [`load_freshly_compiled_code`] takes the compiler's output directly from memory.
 //! - [`Cache::load`] takes `<directory>/<digest>-<engine>.cwasm`, which ends with an HMAC-SHA256 of its name and
@@ -221,7 +221,7 @@ fn engine_fingerprint(engine: &Engine) -> String {
     hash.as_ref()[..8].iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Returns a placeholder, because nothing is cached without a compiler.
+/// Returns a placeholder, because a build without the compiler caches nothing.
 #[cfg(not(feature = "compiler"))]
 fn engine_fingerprint(_: &Engine) -> String {
     "none".to_owned()

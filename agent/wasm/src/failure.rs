@@ -41,7 +41,7 @@ pub enum FailureKind {
     /// Other runs held the memory that this run needed. The host retries the run, so callers never see this failure.
     #[error("the run was stopped because other plugins were using the shared memory")]
     Starved,
-    /// The system denied memory to the run. The host also retries such a run.
+    /// The system denied memory to the run. The host retries the run, as it does for `Starved`.
     #[error("the run was stopped because the system had no memory for it")]
     NoSystemMemory,
     /// The result violates the interface, for example with a `..` path or with too many or too large files.

@@ -53,8 +53,9 @@ pub struct Grants {
 }
 
 impl Grants {
-    /// Returns the first `allow` key that grants more than `limit` does. A path counts as within `limit` only if
-    /// `limit` lists that exact path, because a symlink under an allowed directory could point outside the directory.
+    /// Returns the first `allow` key for which `self` grants more than `limit` does. A path counts as within `limit`
+    /// only if `limit` lists that exact path, because a symlink under an allowed directory could point outside the
+    /// directory.
     pub fn first_key_exceeding(&self, limit: &Grants) -> Option<&'static str> {
         fn are_all_covered<T>(wanted: &[T], limit: &[T], covers: impl Fn(&T, &T) -> bool) -> bool {
             wanted.iter().all(|wanted| limit.iter().any(|limit| covers(limit, wanted)))

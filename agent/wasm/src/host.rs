@@ -28,8 +28,8 @@ use wasmtime::component::{Component, Linker};
 /// The configuration of a host.
 #[derive(Clone)]
 pub struct HostSettings {
-    /// The cache directory for compiled code, created with mode 0700 on the first write. If `None`, every process
-    /// compiles again.
+    /// The cache directory for compiled code, created with mode 0700 on the first write. If `None`, compiled code is
+    /// not cached, so each process has to compile its plugins itself.
     pub cache: Option<PathBuf>,
     /// The memory limit for all runs together, in bytes.
     pub memory_bytes_max: u64,
@@ -143,9 +143,9 @@ impl Host {
     /// Loads a plugin like [`Host::load`], but also accepts the output of [`Host::compile`] (`.cwasm`). The caller
     /// guarantees the file's origin.
     ///
-    /// Such a file is native code with all the privileges of this process, regardless of the sandbox. Call this only
-    /// for a path from the operator's own configuration, or for a file whose signature was verified against a trusted
-    /// key.
+    /// A precompiled file is native code with all the privileges of this process, regardless of the sandbox. Call this
+    /// only for a path from the operator's own configuration, or for a file whose signature was verified against a
+    /// trusted key.
     pub async fn load_trusted(&self, file: Vec<u8>) -> Result<Plugin, LoadError> {
         match Self::is_compiled(&file) {
             true => self.load_compiled(file).await,

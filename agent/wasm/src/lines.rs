@@ -33,7 +33,7 @@ pub(crate) struct RunLog {
 struct State {
     written: u64,
     dropped: u64,
-    /// The highest level among the dropped lines.
+    /// The highest log level among the lines that were dropped because the run had reached its line limit.
     dropped_level: Option<LogLevel>,
     last_printed: Vec<String>,
 }

@@ -27,7 +27,7 @@ pub struct Usage {
     pub wall: Duration,
     /// The peak linear memory size.
     pub memory_bytes_peak: u64,
-    /// The number of log lines dropped beyond the limit of 64.
+    /// The number of log lines that were dropped because the run exceeded its limit of 64 lines.
     pub log_lines_dropped: u64,
 }
 
@@ -55,7 +55,8 @@ pub struct Metric {
     pub kind: MetricKind,
     /// The value, which is always finite.
     pub value: f64,
-    /// At most 8 label-value pairs. Labels and values are at most 128 bytes each. Labels use `a-z`, `0-9` and `_`.
+    /// At most 8 labels, each a pair of name and value. A name or value is at most 128 bytes long. Names use `a-z`,
+    /// `0-9` and `_`.
     pub labels: Vec<(String, String)>,
 }
 

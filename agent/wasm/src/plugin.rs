@@ -155,7 +155,8 @@ impl Plugin {
         .await
     }
 
-    /// Sends open alerts again. Returns the time until the next round, or `None` if the plugin does not repeat alerts.
+    /// Sends open alerts again. Returns the time until the alerts should next be repeated, or `None` if the plugin does
+    /// not repeat alerts.
     pub async fn repeat(
         &self,
         grants: &Grants,

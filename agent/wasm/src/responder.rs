@@ -1,4 +1,4 @@
-//! Answers the HTTP requests of plugins in this process instead of sending them, for `lictor plugin test`.
+//! Supports `lictor plugin test`: answers plugins' HTTP requests inside this process, instead of sending them.
 
 use std::sync::Arc;
 

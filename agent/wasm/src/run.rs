@@ -248,8 +248,8 @@ fn classify_engine_error(error: &wasmtime::Error, limits: &Limits, denials: &Den
         (false, false) => {}
     }
     let text = error.root_cause().to_string();
-    // wasmtime does not export the type of this error, so match its message. A host test detects a change of that
-    // message.
+    // wasmtime does not export the type of the error for a host call with too much data, so match the error's message.
+    // A test of the plugin host fails if that message changes.
     if text.contains("fuel allocated for hostcalls") {
         let max = crate::failure::format_size(HOSTCALL_BYTES_MAX + limits.files_bytes);
         return FailureKind::InvalidResult(format!("the plugin passed more than {max} to the agent in one call"));

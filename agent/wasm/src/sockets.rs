@@ -160,8 +160,8 @@ impl Sockets<'_> {
     }
 }
 
-// Implement the `network` interface too, because the three overridden interfaces depend on it. The implementation
-// delegates to wasmtime-wasi.
+// Implement the `network` interface too, because the three interfaces that this module overrides depend on it. The
+// implementation delegates to wasmtime-wasi.
 impl network::Host for Sockets<'_> {
     fn convert_error_code(&mut self, error: SocketError) -> wasmtime::Result<ErrorCode> {
         self.wasi.convert_error_code(error)

@@ -37,7 +37,8 @@ fn render(config: Config, _: Rendering) -> Result<Vec<File>> {
     Ok(vec![File::destination(text)])
 }
 
-/// Renders one `backend` section. If the backend has no servers, HAProxy correctly responds with 503.
+/// Renders one `backend` section. A backend without servers needs no special handling, because HAProxy responds with
+/// 503 for it.
 fn render_backend_section(service: &Service, instances: &[catalog::Instance]) -> String {
     let mut text = format!("\nbackend {}\n", word(service.backend.as_ref().unwrap_or(&service.name)));
     for option in &service.options {

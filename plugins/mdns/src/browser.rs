@@ -110,8 +110,8 @@ impl Browser {
         match record.data {
             Data::Pointer(target) => {
                 let positions: Vec<usize> = (0..self.wanted.len()).filter(|at| self.wanted[*at].0 == name).collect();
-                // Compare only the end of the record's name, because the instances of a subtype are named after the
-                // main service type.
+                // Compare the instance's service type with only the end of the record's name. A subtype's record has a
+                // longer name, but its instances are named after the main service type.
                 if split_instance_name(&lowercase_labels(&target)).is_some_and(|(_, main)| name.ends_with(main))
                     && let Some(instance) = self.instance_entry_if_wanted(&target)
                 {

@@ -72,7 +72,7 @@ pub trait Link {
 pub struct Rejection(u8);
 
 impl Rejection {
-    /// Whether other requests to the device may still succeed.
+    /// Whether the rejection concerns only this request, so that other requests to the device may still succeed.
     fn concerns_only_the_request(self) -> bool {
         (1..=4).contains(&self.0)
     }
@@ -133,8 +133,8 @@ fn merge_adjacent(spans: &[Span]) -> Vec<Span> {
     blocks
 }
 
-/// Reads one span. Returns the outer error if further requests would be futile, so that a dead device does not keep the
-/// link busy.
+/// Reads one span. If further requests would be futile, returns the error in the outer `Result`. That error stops the
+/// reads, so that a dead device does not keep the link busy.
 fn read(link: &mut dyn Link, span: Span) -> Result<Entries> {
     match decode_response(span, &link.exchange(span)?)? {
         Err(rejection) if !rejection.concerns_only_the_request() => Err(rejection.into()),

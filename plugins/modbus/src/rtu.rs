@@ -46,7 +46,7 @@ enum Parity {
     Odd,
 }
 
-/// A serial port that this check holds, for requests to one unit.
+/// A serial port that this check has opened for its exclusive use, to send requests to one Modbus unit.
 pub struct Bus {
     port: Channel,
     path: String,
@@ -88,8 +88,8 @@ impl Link for Bus {
     }
 }
 
-/// Waits until the bus is silent. Frames are separated by 3.5 characters of silence, and another check may have just
-/// used the bus.
+/// Waits until the bus is silent. Frames must be separated by a silence of 3.5 character times, and another check may
+/// have just used the bus.
 fn wait_for_silence(port: &mut Channel, baud: u32, timeout: Duration) -> Result<()> {
     let gap = Duration::from_secs_f64(3.5 * 11.0 / f64::from(baud)).max(Duration::from_micros(1750));
     port.set_timeout(gap);

@@ -54,7 +54,7 @@ fn run(config: Config) -> Result<Outcome> {
         send_message_to_self(&mut broker, topic, stamp.as_bytes())
             .with_context(|| format!("the test message on topic {topic} was not delivered"))?;
     }
-    // It does not matter if the broker has already closed the connection.
+    // Ignore a write error, because it does not matter if the broker has already closed the connection.
     let _ = broker.write_all(&encode_packet(DISCONNECT, &[]));
     let took = began.elapsed().as_secs_f64();
     let what = if config.topic.is_some() { "the test message was delivered" } else { "connected to the broker" };
@@ -74,7 +74,7 @@ fn connect_to_broker<S: Read + Write>(broker: &mut tcp::Bounded<S>, config: &Con
     let id = config.client_id.clone().unwrap_or_else(|| format!("lictor{}", &stamp[stamp.len().saturating_sub(12)..]));
     let named = u8::from(config.username.is_some());
     let secret = u8::from(config.username.is_some() && password.is_some());
-    // Protocol level 4, a clean session and a keep-alive of 30 seconds.
+    // The `CONNECT` header specifies protocol level 4, a clean session and a keep-alive of 30 seconds.
     let mut body = vec![0, 4, b'M', b'Q', b'T', b'T', 4, named << 7 | secret << 6 | 2, 0, 30];
     append_mqtt_string(&mut body, id.as_bytes())?;
     if let Some(username) = &config.username {

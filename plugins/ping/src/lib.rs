@@ -39,7 +39,7 @@ struct Replies {
     count: u32,
     total: Duration,
     slowest: Duration,
-    /// The error of the last lost request, unless that request timed out.
+    /// The error of the last request that was lost for a reason other than a timeout.
     error: Option<io::Error>,
 }
 

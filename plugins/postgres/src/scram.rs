@@ -1,5 +1,5 @@
-//! A SCRAM-SHA-256 client (RFC 5802, RFC 7677) without channel binding. PostgreSQL takes the user name from the startup
-//! message.
+//! A SCRAM-SHA-256 client (RFC 5802, RFC 7677) without channel binding. The SCRAM messages leave the user name empty,
+//! because PostgreSQL takes the user name from the startup message.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;

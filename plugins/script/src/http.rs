@@ -42,8 +42,8 @@ fn send<'js>(call: &Call<'js>, method: &str, has_body: bool) -> Result<Object<'j
     }
     let request = headers.iter().fold(request, |request, (name, value)| request.header(name, value));
     let response = if follows_redirects { request.send_following_redirects() } else { request.send() };
-    // Redact the URL in the error by searching for the exact URL string, because the URL may contain spaces or lack a
-    // scheme.
+    // Redact the URL in the error by searching for the exact URL string. `redact_urls` could miss the URL or a part of
+    // it, because the URL may contain spaces or lack a scheme.
     let shown = redact_url(&url);
     let response = response.map_err(|error| anyhow!(explain(&error).replacen(&url, &shown, 1)))?;
     ensure!(accepts_any_status || response.status < 400, "{shown} answered {}", response.status);

@@ -10,8 +10,8 @@ pub fn redact_url(url: &str) -> String {
     let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
     let address = authority.rsplit('@').next().unwrap_or_default();
     let port = address.rsplit(']').next().and_then(|end| end.split_once(':'));
-    // Hide everything after the scheme if the port is invalid, because the supposed port may be the start of a password
-    // that contains `/`, `?` or `#`.
+    // Hide everything after the scheme if the port is invalid, because the text that looks like a port may be the start
+    // of a password that contains `/`, `?` or `#`.
     match port.is_some_and(|(_, port)| port.parse::<u16>().is_err()) {
         true => format!("{scheme}..."),
         false => format!("{scheme}{address}{path}"),

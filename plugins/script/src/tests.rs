@@ -24,7 +24,7 @@ fn assert_errors(cases: &[(&str, &str)]) {
 }
 
 #[test]
-fn the_worst_status_decides_the_result_and_its_message_is_listed_first() {
+fn the_worst_status_decides_the_result_and_the_worst_message_is_listed_first() {
     let expected = (Status::Warning, "low 3 {\"a\":[1]}\nfine".to_owned());
     assert_eq!(run("passing('fine'); warning('low', 3, {a: [1]})"), expected);
 }

@@ -11,7 +11,8 @@ use serde::{Deserialize, Serialize};
 /// The length of the hash input for key derivation, in bytes. The password is repeated to fill this length.
 const EXPANDED_PASSWORD_BYTES: u32 = 1 << 20;
 
-/// A user's keys for one device. They are saved between runs, because each key requires hashing 1 MiB.
+/// A user's keys for one device. The keys are saved between runs, because deriving each key requires hashing 1 MiB of
+/// data.
 #[derive(Clone, Default, Deserialize, Serialize)]
 pub struct Keys {
     pub engine_id: Vec<u8>,
@@ -31,7 +32,8 @@ pub enum Auth {
     Sha512,
 }
 
-/// A privacy protocol. The variants that end in `c` extend short keys as Cisco does.
+/// A privacy (encryption) protocol. The variants whose names end in `c` use Cisco's method to extend a key that is too
+/// short.
 #[derive(Clone, Copy, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Privacy {

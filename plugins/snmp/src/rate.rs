@@ -16,7 +16,7 @@ pub const UPTIME_OID: &[u32] = &[1, 3, 6, 1, 2, 1, 1, 3, 0];
 pub const COUNTERS_MAX: usize = 128;
 
 /// A 32-bit counter that has decreased has either wrapped or been cleared. The decrease counts as a wrap only if the
-/// resulting rate is at most this factor times the counter's last known rate.
+/// resulting rate does not exceed the counter's last known rate multiplied by this factor.
 const WRAPPED_RATE_FACTOR_MAX: f64 = 2.0;
 
 /// The counters of one run.
@@ -45,7 +45,7 @@ pub enum Rate {
 }
 
 impl Sample {
-    /// Creates a sample without counters from the value of [`UPTIME_OID`].
+    /// Creates an empty sample at the device's `uptime`, which is the value of [`UPTIME_OID`].
     pub fn at(uptime: Option<Value>) -> Result<Sample> {
         let Some(Value::TimeTicks(uptime_ticks)) = uptime else {
             bail!("rates need sysUpTime (1.3.6.1.2.1.1.3.0): add it to the device's SNMP view");

@@ -10,7 +10,7 @@ use zbus::message::{Message, PrimaryHeader, Type};
 /// The maximum number of bytes that one run reads. A systemd unit takes about 300 bytes.
 const READ_BYTES_MAX: usize = 2 << 20;
 
-/// The size of the fixed start of a message, from which the message's length is determined.
+/// The size of the fixed header at the start of a message. The header gives the length of the whole message.
 const HEADER_BYTES: usize = 16;
 
 /// An authenticated connection to a message bus.

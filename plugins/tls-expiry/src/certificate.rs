@@ -68,7 +68,8 @@ impl<'a> Name<'a> {
         self.attributes().all(is_next) && others.next().is_none()
     }
 
-    /// The type and the value of each component's first attribute.
+    /// Returns one attribute for each component of the name: the component's first attribute, as a pair of type and
+    /// value.
     fn attributes(self) -> impl Iterator<Item = (&'a [u8], &'a [u8])> {
         let mut rest = self.0;
         std::iter::from_fn(move || {

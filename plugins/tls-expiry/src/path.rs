@@ -13,9 +13,9 @@ pub fn is_public_root(name: Name<'_>) -> bool {
     webpki_roots::TLS_SERVER_ROOTS.iter().any(|root| name.matches(Name(root.subject.as_ref())))
 }
 
-/// Returns the index of the certificate that expires first on the longest-lasting certification path. A certificate
-/// that is not valid yet counts as expired. A path ends at a certificate that is self-issued, or whose issuer is a root
-/// or is missing from `chain`.
+/// Picks the certification path that stays valid the longest, and returns the index of the certificate that expires
+/// first on that path. A certificate that is not valid yet counts as expired. A path ends at a self-issued certificate,
+/// or at a certificate whose issuer is a root or is missing from `chain`.
 pub fn limiting_certificate(chain: &[Certificate<'_>], now: i64, is_root: impl Fn(Name<'_>) -> bool) -> Option<usize> {
     let chain = &chain[..chain.len().min(CHAIN_LENGTH_MAX)];
     let issuers_of = |certificate: &Certificate<'_>| -> Vec<usize> {
@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ca_certificate_limits_the_validity_period_if_no_path_avoids_it() {
+    fn a_ca_certificate_limits_the_validity_period_if_it_is_on_every_path() {
         assert_eq!(limit([certificate("root", "root", 10), certificate("CA", "root", 90)]), Some(1));
         assert_eq!(limit([certificate("ca", "trusted", -1)]), Some(1));
         assert_eq!(limit([Certificate { start: 5, ..certificate("ca", "trusted", 90) }]), Some(1));

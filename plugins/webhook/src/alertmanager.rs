@@ -19,8 +19,9 @@ const FIRING_ALERT_END_MS: u64 = 7_258_118_400_000;
 pub fn deliver(request: &Request, notification: &Notification) -> Result<()> {
     let end_ms = notification.occurred_at_ms;
     let response = send_json(request.clone(), &build_alerts_payload(notification, end_ms))?;
-    // If the new end time is in the future according to Alertmanager's clock, Alertmanager keeps the previous, later
-    // end time. The alert would then fire forever, so send it again with Alertmanager's current time as the end time.
+    // When an alert is resolved with an end time that is in the future on Alertmanager's clock, Alertmanager keeps the
+    // previous, later end time. The alert would then fire forever, so resend the alert with Alertmanager's current time
+    // as the end time.
     if let Some(receiver_ms) = parse_date_header_ms(&response).filter(|receiver_ms| *receiver_ms < end_ms)
         && severity_of_resolved_alert(notification).is_some()
     {

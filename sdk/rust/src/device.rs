@@ -22,7 +22,7 @@ impl Channel {
         self.channel
     }
 
-    /// Sets the timeout of each later read and write.
+    /// Sets the timeout that applies to each subsequent read and write.
     pub fn set_timeout(&mut self, timeout: Duration) {
         self.timeout = timeout;
     }

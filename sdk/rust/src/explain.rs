@@ -5,7 +5,7 @@ use std::io::{self, ErrorKind};
 
 use crate::Error;
 
-/// WASI's `EIO`. Every failed read or write of a stream has this number, whatever the cause.
+/// WASI's error number `EIO`. Every failed read or write on a stream reports this number, whatever the cause.
 const STREAM_FAILED: i32 = 29;
 
 /// Formats an error and its causes as one sentence, and describes I/O errors in plain words. The SDK uses this function

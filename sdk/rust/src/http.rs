@@ -157,8 +157,8 @@ impl Request {
         let request = self.prepare()?;
         let body = request.body().map_err(|()| anyhow!("could not open the request body"))?;
         let answer = outgoing_handler::handle(request, Some(options(self.timeout)?)).map_err(explain_error_code)?;
-        // Check this result only after the response has arrived. A failed connection also makes writing the body fail,
-        // but only the response's error explains the cause.
+        // Check `sent` only after the response has arrived. If the connection fails, writing the body fails too, but
+        // only the response's error explains the cause.
         let sent = send_body(body, &self.body);
         answer.subscribe().block();
         let response =

@@ -160,8 +160,9 @@ macro_rules! repeater {
     };
 }
 
-/// Exports a function as this component's discoverer. The arguments are those of [`check!`], but `discover` is a
-/// function from a config to a `Result` with a `Vec` of [`discover::Service`].
+/// Exports a function as this component's discoverer. The arguments are the same as for [`check!`], except that
+/// `discover` replaces `run`. The `discover` function takes a config, and returns a `Result` that contains a `Vec` of
+/// [`discover::Service`].
 ///
 /// To add a discoverer to a component that is already a check or a notifier, pass only `discover`.
 #[macro_export]

@@ -8,8 +8,8 @@ pub use crate::bindings::notifier::exports::lictor::plugin::notifier::{AffectedC
 use crate::bindings::notifier::lictor::plugin::delivery;
 pub use crate::bindings::repeater::exports::lictor::plugin::repeater::OpenAlert;
 
-/// Tells the agent to wait at least `delay` before the next attempt, if this run returns an error. The agent never
-/// waits longer than an hour.
+/// Sets the minimum delay before the agent's next delivery attempt. The delay applies if this run returns an error. The
+/// agent never waits longer than an hour.
 pub fn retry_after(delay: Duration) {
     delivery::retry_after(u32::try_from(delay.as_millis().div_ceil(1000)).unwrap_or(u32::MAX));
 }

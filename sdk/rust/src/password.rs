@@ -5,7 +5,7 @@ use serde::Deserialize;
 use crate::{Context, Result};
 
 /// The optional `password` and `password_env` settings. `password_env` names an environment variable that holds the
-/// password. Fewer people can read an environment variable than a configuration file.
+/// password. An environment variable is visible to fewer people than a configuration file is.
 #[derive(Clone, Default, Deserialize)]
 pub struct Password {
     password: Option<String>,

@@ -13,7 +13,7 @@ const ADDRESSES_MAX: usize = 8;
 /// stream are bounded by the agent's wall time limit.
 ///
 /// # Errors
-/// The name does not resolve, or no address is both granted and reachable. The error says which.
+/// The name does not resolve, or no address is both granted and reachable. The error message states the cause.
 pub fn connect(address: &str, timeout: Duration) -> Result<TcpStream> {
     let addresses: Vec<SocketAddr> = address
         .to_socket_addrs()
@@ -55,7 +55,7 @@ impl<S: Read + Write> Bounded<S> {
     /// Reads exactly `length` bytes.
     ///
     /// # Errors
-    /// The peer closes the connection first, or the read would exceed the limit.
+    /// The peer closes the connection before sending `length` bytes, or the read would exceed the limit.
     pub fn exactly(&mut self, length: usize) -> io::Result<Vec<u8>> {
         if length > self.left {
             return Err(read_limit_error());

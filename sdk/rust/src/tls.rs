@@ -14,7 +14,7 @@ use crate::{Context, Result, tcp};
 /// channel's initial timeout.
 ///
 /// # Errors
-/// The address is not granted or not reachable, or the handshake fails. The error says which.
+/// The address is not granted or not reachable, or the handshake fails. The error message states the cause.
 pub fn connect(address: &str, timeout: Duration) -> Result<Channel> {
     start(connect_plain(address, timeout)?, timeout)
 }

@@ -6,7 +6,8 @@ use std::time::Duration;
 use crate::bindings::capabilities::lictor::plugin::unix;
 use crate::device::{Channel, io_error, milliseconds};
 
-/// Connects to the socket at an absolute path. `timeout` is also the channel's initial timeout.
+/// Connects to the socket at an absolute path. `timeout` limits the time to connect, and is also the channel's initial
+/// timeout.
 ///
 /// # Errors
 /// The socket is not granted, or the connection fails.

@@ -93,8 +93,8 @@ impl WatcherPool {
             let paths: Vec<String> = (first..count).step_by(threads).map(path).collect();
             thread::Builder::new().name("watchers".to_owned()).spawn(move || {
                 if let Err(error) = run_watcher_thread(address, way, paths, &tally) {
-                    // The next wait for responses returns this error. If the benchmark stopped the agent on purpose,
-                    // the error is never read.
+                    // Record the error, so that the next call to `wait_for_responses` returns it. If the benchmark
+                    // stopped the agent on purpose, the error is never read.
                     tally.record_error(error);
                 }
             })?;

@@ -1,8 +1,8 @@
 //! DNS load generation. Each client has one UDP socket and one query in flight.
 //!
-//! Queries are encoded by hand (RFC 1035, section 4.1) without EDNS, as `dig +noedns` and most stub resolvers send
-//! them. Only a response's header, question and the start of its first record are checked. A lost datagram stalls its
-//! client, which is reported as an error when the load ends.
+//! Queries are encoded by hand (RFC 1035, section 4.1). They omit EDNS, like the queries of `dig +noedns` and most stub
+//! resolvers. The client checks only a response's header, its question and the start of its first record. If a datagram
+//! is lost, the client stalls. The stall is reported as an error when the load ends.
 
 use std::io;
 use std::net::SocketAddr;

@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_latency_is_at_or_slightly_below_the_upper_bound_of_its_bucket() {
+    fn a_bucket_upper_bound_equals_or_slightly_exceeds_the_latency() {
         for nanoseconds in (0..200).chain([1_000, 65_535, 65_536, 1_234_567, 999_999_999, 60_000_000_000]) {
             let top = bucket_upper_bound(bucket_index(nanoseconds));
             assert!(top >= nanoseconds, "{nanoseconds} is above its bucket's {top}");

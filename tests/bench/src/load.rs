@@ -60,7 +60,7 @@ pub struct ClientStats {
     pub latency: Histogram,
     /// The number of clients that stopped on an error.
     pub errors: u64,
-    /// The first error on which a client stopped.
+    /// The first error that stopped a client.
     pub first_error: Option<String>,
 }
 
@@ -98,8 +98,8 @@ impl Outcome {
         ]
     }
 
-    /// Merges this outcome with the outcome of a later load on the same agent, excluding the agent's activity between
-    /// the two loads.
+    /// Merges this outcome with the outcome of a later load on the same agent. The result excludes the CPU time that
+    /// the agent used and the bytes that it wrote between the two loads.
     pub fn merge_with_later_outcome(mut self, later: Outcome) -> Outcome {
         self.seen.latency.add(&later.seen.latency);
         self.seen.errors += later.seen.errors;

@@ -1,9 +1,10 @@
 //! Benchmarks lictor against the real Consul, etcd, an earlier lictor (the "baseline") and the limits of this machine.
 //!
-//! Runs the benchmarks ("parts") named on the command line. Each part runs for several rounds and alternates between
-//! the agents. Every run ("turn") uses a fresh process and data directory. The program prints a table for each part. At
-//! the end, it lists the performance targets that were met or missed, and any regressions. Start with this crate's
-//! README.md, then read `parts/`, which has one file per part.
+//! Runs the benchmarks ("parts") named on the command line. Each part runs for several rounds. In each round, every
+//! system under test runs once. Each of these runs is called a "turn", and uses a fresh process and data directory.
+//! Turns run one after another, or concurrently if the part sets `together`. The program prints a table for each part.
+//! At the end, the program lists the performance targets that were met or missed, and any regressions. Start with this
+//! crate's README.md, then read `parts/`, which has one file per part.
 
 mod caller;
 mod cluster;
@@ -95,8 +96,8 @@ fn select_parts(options: Options) -> Result<(Options, Vec<&'static Part>), Strin
     Ok((options, parts))
 }
 
-/// Runs the parts, and prints all tables. If a turn fails, the other turns still run, and the error is returned at the
-/// end.
+/// Runs the benchmark parts, and prints all tables. If a turn (one run of a part on one system) fails, the other turns
+/// still run, and the error is returned at the end.
 fn run_parts_and_report(options: &Options, parts: &[&Part]) -> io::Result<bool> {
     process::raise_open_file_limit()?;
     let (mut report, mut printed, mut failures) = (Report::default(), 0, Vec::new());
@@ -125,7 +126,7 @@ fn run_parts_and_report(options: &Options, parts: &[&Part]) -> io::Result<bool> 
     }
 }
 
-/// Runs all rounds of one part, and returns the result of each turn.
+/// Runs all rounds of one benchmark part, and returns one result for each system in each round.
 fn run_part_rounds(options: &Options, part: &Part) -> Vec<(SystemKind, io::Result<Vec<Figure>>)> {
     let rounds = if part.long { options.long_rounds } else { options.rounds };
     let kinds = [SystemKind::Lictor, SystemKind::Baseline].into_iter().chain(part.peers.iter().copied());

@@ -186,7 +186,8 @@ impl Options {
     }
 }
 
-/// Whether a binary is known to be missing. Returns `false` for a bare name, because that is looked up in `PATH` later.
+/// Whether a binary is known to be missing. Returns `false` for a name without a directory, because such a name is
+/// looked up in `PATH` later.
 fn is_absent(binary: &Path) -> bool {
     binary.components().count() != 1 && !binary.exists()
 }

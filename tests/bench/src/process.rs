@@ -126,8 +126,8 @@ pub fn own_usage() -> io::Result<Usage> {
     usage(std::process::id())
 }
 
-/// Parses the CPU times of the process and its children from fields 14 to 17 of `/proc/PID/stat`. Fields are counted
-/// from the end of the process name, which may contain any character.
+/// Parses the CPU times of the process and its children from fields 14 to 17 of `/proc/PID/stat`. The parser splits
+/// only the text after the process name into fields, because the name may contain any character.
 fn parse_cpu_times(stat: &str) -> Option<(Duration, Duration)> {
     let (_, fields) = stat.rsplit_once(')')?;
     let mut fields = fields.split_ascii_whitespace().skip(11);

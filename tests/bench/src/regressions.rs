@@ -6,7 +6,7 @@ use crate::parts::{fleet, mesh_http};
 use crate::report::{CONNECTION_COUNT, GENERATOR_CPU, Metric, RATE, Report, Row, median, print_table, range};
 use crate::targets;
 
-/// How much worse lictor's median may be, as a fraction of the baseline's median.
+/// The amount by which lictor's median may be worse than the baseline's median, as a fraction of the baseline's median.
 const TOLERANCE: f64 = 0.05;
 
 /// The metrics that describe the run, and not the agent.

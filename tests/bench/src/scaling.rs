@@ -6,7 +6,8 @@ use crate::options::SystemKind;
 use crate::parts::fleet::operate::HUB_CPU_TIME;
 use crate::report::{Metric, Report, Row, TIME, print_table};
 
-/// A cost may grow faster than the fleet by this factor, to allow for measurement noise.
+/// The allowance for measurement noise. A cost meets the target if its growth ratio is at most this factor times the
+/// growth ratio of the fleet size.
 const TOLERANCE: f64 = 1.1;
 
 /// Prints the table, if several sizes were measured. Returns whether all costs met the target.

@@ -39,7 +39,7 @@ pub enum Role {
     Alone,
     /// The only server of its datacenter, with extra command-line arguments.
     Site(Vec<String>),
-    /// A server in a cluster, with the addresses of all its servers.
+    /// A server in a cluster, with the addresses of all servers in that cluster.
     Server(Vec<Ipv4Addr>),
     /// A client agent, with the addresses of the servers.
     Client(Vec<Ipv4Addr>),
@@ -229,8 +229,8 @@ impl ProcessUnderTest {
         self.wait_until_idle_within(Duration::from_secs(10))
     }
 
-    /// Waits up to `limit` for the process to use almost no CPU time. Use this instead of `wait_until_idle` when only
-    /// the next step depends on the process having settled.
+    /// Waits up to `limit` for the process to use almost no CPU time. Use this method instead of `wait_until_idle` if
+    /// only the benchmark's next step needs the process to be idle.
     ///
     /// # Errors
     /// The process has exited.

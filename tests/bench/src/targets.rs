@@ -16,8 +16,8 @@ use crate::report::{
 enum Bound {
     /// At least this multiple of Consul's result.
     Times(f64),
-    /// A target that is met in either of two ways: the result is at least the first value times Consul's result, or at
-    /// least the second value times the machine's limit. `limit.rs` measures that limit.
+    /// A target that is met in either of two ways: lictor's result is at least Consul's result multiplied by the first
+    /// field, or at least the machine's limit multiplied by the second field. `limit.rs` measures that limit.
     TimesOrLimit(f64, f64),
     /// At least this multiple of etcd's result.
     TimesEtcd(f64),

@@ -1,6 +1,6 @@
-//! Assigns arbitrary text to a node as a release. The node must reject the release unless it is signed with the
-//! configured release key. The fuzzer cannot forge a signature, so this fuzz target also signs each valid manifest
-//! itself, to reach the checks that follow signature verification.
+//! Fuzzes release assignments: each input is assigned to a node as the text of a release. The node must reject the
+//! release unless it is signed with the configured release key. The fuzzer cannot forge a signature, so this fuzz
+//! target also signs each valid manifest itself, to reach the checks that follow signature verification.
 #![no_main]
 
 use agent_core::fleet::release::{AssignedReleases, Compatibility, NodeFacts, Record, ReleaseKey, SignedRelease};

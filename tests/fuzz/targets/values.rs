@@ -1,6 +1,6 @@
-//! Fuzzes a site's stream of value batches. Each batch has a two-byte length prefix. A decoded batch must survive
-//! encoding and decoding unchanged. Recorded batches must get increasing timestamps, and must not add a line with
-//! another site's name to the metrics output.
+//! Fuzzes the stream of value batches that a site sends. Each batch has a two-byte length prefix. A decoded batch must
+//! survive encoding and decoding unchanged. When the batches are recorded, their timestamps must increase, and the
+//! metrics output must not gain a line with another site's name.
 #![no_main]
 
 use agent_core::fleet::Labels;

@@ -2,9 +2,9 @@
 //! response.
 //!
 //! The checker uses Wing and Gong's search with Lowe's cache. Each step picks an operation that may come before all
-//! remaining operations, and checks that the key could have returned that operation's response. The same set of
-//! operations is never revisited with the same key state. An operation with an unknown outcome may take effect at any
-//! time after its call, or never.
+//! remaining operations, and checks that the key could have returned that operation's response. The cache ensures that
+//! each combination of picked operations and key state is explored at most once. An operation with an unknown outcome
+//! may take effect at any time after its call, or never.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -151,7 +151,7 @@ fn is_linearizable(history: &[Operation]) -> bool {
     let mut steps: Vec<Step> = Vec::new();
     let mut from = 0;
     loop {
-        // An operation can be next only if it was called before any remaining operation returned.
+        // An operation can be next only if it was called before the earliest response among the remaining operations.
         let open = (0..left.len()).filter(|place| !taken.has(*place));
         let first_answer = open.clone().map(|place| left[place].answered_at).min().unwrap_or(u64::MAX);
         if first_answer == u64::MAX {

@@ -1,7 +1,7 @@
 //! Loopback addresses that no other process uses.
 //!
-//! Addresses are reserved in blocks, by keeping a socket bound to the first address of the block. All addresses have
-//! the same number of characters, because their length affects column widths.
+//! A process reserves a block of addresses by keeping a socket bound to the first address of the block. All addresses
+//! have the same number of characters, because their length affects the column widths in command output.
 
 use std::net::{Ipv4Addr, UdpSocket};
 use std::ops::RangeInclusive;

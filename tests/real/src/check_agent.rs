@@ -101,7 +101,7 @@ impl CheckAgent {
         })
     }
 
-    /// The value of a check's gauge that has these labels.
+    /// Returns the value of the gauge `name` of the check `id`. The gauge must have these labels.
     pub fn gauge(&self, id: &str, name: &str, labels: &[(&str, &str)]) -> Option<f64> {
         let metrics = get(self.agent.address, "/v1/agent/metrics");
         let is_wanted = |gauge: &&Value| {

@@ -66,8 +66,8 @@ impl CliHarness {
         self
     }
 
-    /// Runs every case of a file. Returns the differences, and a new text for the file that has this agent's output as
-    /// the expected output.
+    /// Runs every case of a file. Returns the differences, and a new text for the file. In the new text, this agent's
+    /// output replaces the expected output.
     pub fn replay(&mut self, text: &str) -> (Vec<String>, String) {
         let (mut differences, mut recorded) = (Vec::new(), String::new());
         for mut step in parse_steps(text) {

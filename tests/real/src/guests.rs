@@ -27,7 +27,7 @@ pub fn with_different_digest(component: &[u8], mark: u8) -> Vec<u8> {
     [component, &[0, 3, 1, b'v', mark]].concat()
 }
 
-/// Pads a component to `bytes` in total with non-uniform data. Its behavior is unchanged.
+/// Pads a component with non-uniform data to a total size of `bytes`. The component's behavior is unchanged.
 pub fn pad_component(component: &[u8], bytes: usize) -> Vec<u8> {
     // Append a custom section. It consists of its id, its size in four bytes of LEB128, the length of its name, the
     // name and the padding.

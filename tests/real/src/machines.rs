@@ -100,8 +100,8 @@ impl Machine {
         self.disk.path().join("home")
     }
 
-    /// Runs a Bash script as root. The script stops at its first failing command. If it reaches its end, later scripts
-    /// inherit the variables that it exported.
+    /// Runs a Bash script as root. The script stops at its first failing command. If the script runs to the end, later
+    /// scripts inherit its exported variables.
     ///
     /// # Panics
     /// If `nsenter` is missing.
@@ -157,8 +157,9 @@ impl Machine {
         ));
     }
 
-    /// Creates the bridge `br0` with a fixed MAC address. By default, a bridge uses the lowest MAC address of its
-    /// ports. Adding or removing a machine could then leave stale ARP entries on the other machines for 30 seconds.
+    /// Creates the bridge `br0` with a fixed MAC address. Without a fixed address, a bridge uses the lowest MAC address
+    /// of its ports. Adding or removing a machine could then change the bridge's MAC address, and leave stale ARP
+    /// entries on the other machines for 30 seconds.
     fn create_bridge(&self, address: Ipv4Addr) {
         self.expect(&format!(
             "ip link add br0 address 02:00:00:00:00:01 type bridge mcast_snooping 0

@@ -127,7 +127,8 @@ impl Network {
         &self.hosts[place]
     }
 
-    /// Partitions these hosts from all others, in both directions. They can still reach each other.
+    /// Partitions the hosts in `side` from all other hosts, in both directions. The hosts in `side` can still reach
+    /// each other.
     pub fn cut_off(&self, side: &[usize]) {
         self.drop_between("cut", side, true, true);
     }

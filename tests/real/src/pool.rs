@@ -60,7 +60,7 @@ struct AgentLaunchSettings {
     name: String,
     arguments: Vec<String>,
     variables: Vec<(&'static str, String)>,
-    /// The output of the agent's runs that have ended.
+    /// The output of the agent's finished runs.
     said: Vec<String>,
 }
 
@@ -143,7 +143,8 @@ impl Pool {
         fs::write(&clock.expect("the plan has clocks").1, offset).expect("a temporary folder is writable");
     }
 
-    /// Returns whether an agent was started and not stopped since. It may still have exited on its own.
+    /// Returns whether an agent was started and has not been stopped since. The result is true even if the agent has
+    /// exited on its own.
     pub fn is_up(&self, place: usize) -> bool {
         self.agents[place].is_some()
     }
@@ -223,7 +224,7 @@ impl Pool {
         (answer.status == 200).then(|| answer.text())
     }
 
-    /// Returns the leader according to this agent.
+    /// Returns the index of the server that the agent at `place` reports as the leader.
     pub fn leader_seen_by(&self, place: usize) -> Option<usize> {
         let leader = self.get(place, "/v1/status/leader")?;
         let address: Ipv4Addr = leader.as_str()?.split(':').next()?.parse().ok()?;

@@ -1,5 +1,5 @@
-//! A hub datacenter and two datacenters behind NAT. Those two can reach the hub, but NAT blocks inbound connections to
-//! them.
+//! A hub datacenter and two other datacenters, which are behind NAT. Both can reach the hub, but NAT blocks inbound
+//! connections to them.
 
 use serde_json::Value;
 

@@ -33,7 +33,7 @@ impl Drop for Server {
     }
 }
 
-/// The port of every address allocated here. Ephemeral ports are higher.
+/// The port of every address that `free_address` returns. Ephemeral ports are higher.
 const PORT: u16 = 7100;
 
 /// Returns an unused address. The address stays reserved, so no other test can take it before a slow server binds to

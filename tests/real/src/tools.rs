@@ -21,8 +21,8 @@ pub fn installed_tool_path(program: &str) -> PathBuf {
     tools_dir().join("bin").join(program)
 }
 
-/// Returns a command for a program that `tests/setup` installs. Its child processes can find the other installed
-/// programs.
+/// Returns a command for a program that `tests/setup` installs. The command sets `PATH`, so that the program's child
+/// processes can find the other installed programs.
 pub fn installed_command(program: &str) -> Command {
     let mut command = Command::new(program);
     let inherited = env::var("PATH").unwrap_or_default();

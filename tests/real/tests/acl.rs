@@ -166,7 +166,7 @@ impl MatrixTarget {
 }
 
 /// Sends every request of a matrix file with every token. Returns the differences, the number of responses, and a new
-/// text for the file that has this agent's responses as the expected ones.
+/// text for the file. In the new text, the agent's responses replace the expected responses.
 fn run_matrix(name: &str, asked: &MatrixTarget) -> (Vec<String>, usize, String) {
     let MatrixTarget { binary, world, by: (address, parameter), tokens } = asked;
     let text = fs::read_to_string(acl_case_file(name)).expect("the matrix is text");

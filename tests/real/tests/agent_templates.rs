@@ -93,8 +93,8 @@ fn template_files_are_reread_on_reload_and_a_bad_template_does_not_block_others(
     wait_for_file_content(&folder.join("b"), "two");
 }
 
-/// Returns the configuration of a template group that uses the command `reload`. The group renders three files with the
-/// same contents.
+/// Returns the configuration of a template group, with `reload` as its reload command. The group renders three files
+/// with the same contents.
 fn group_config(folder: &Path, reload: &str) -> String {
     let shown = folder.display();
     let mut text = format!("template_group \"web\" {{\n  reload = \"{reload}\"\n}}\n");
@@ -244,7 +244,7 @@ fn for_each_creates_and_removes_one_file_per_element() {
 
 #[test]
 fn a_template_group_waits_while_too_many_other_agents_are_reloading() {
-    /// The value of a KV entry's `Flags` field by which Consul's clients recognize a lock.
+    /// Consul's clients recognize a KV entry as a lock if its `Flags` field has this value.
     const LOCK_FLAGS: u64 = 0x2ddc_cbc0_58a5_0c18;
     let folder = tempfile::tempdir().expect("a temporary folder");
     let folder = folder.path();
@@ -298,7 +298,7 @@ fn serve_instance_name(address: Ipv4Addr, port: u16, name: &'static str) {
     });
 }
 
-/// A proxy process that receives `SIGTERM` on drop, which also stops the proxy's workers.
+/// A proxy process. Dropping this value sends `SIGTERM` to the proxy, which then also stops its workers.
 struct Proxy(Child);
 
 impl Drop for Proxy {
@@ -309,7 +309,7 @@ impl Drop for Proxy {
     }
 }
 
-/// The path of a daemon's PID file. The daemon is stopped when this is dropped.
+/// A guard that holds the path of a daemon's PID file. Dropping the guard stops the daemon.
 struct DaemonGuard(String);
 
 impl Drop for DaemonGuard {

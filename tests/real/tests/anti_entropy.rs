@@ -84,7 +84,7 @@ fn wait_for_status(root: &Api, check: &str, status: &str) {
 }
 
 #[test]
-fn a_failing_service_is_removed_from_the_catalog_until_acls_allow_its_check_updates_again() {
+fn a_failing_service_is_absent_from_the_catalog_while_acls_deny_its_check_updates() {
     let (directory, (_server, root)) = (tempfile::tempdir().unwrap(), start_default_deny_server(Binary::Lictor, &[]));
     let client = start_client_with_node_write(directory.path(), &root);
     let (web, operator) = (root.create_token_with_policy("web", WEB_RULES), root.for_agent(&client));

@@ -72,7 +72,7 @@ fn an_x509_v1_client_certificate_is_accepted_only_if_a_ca_signed_it() {
 }
 
 #[test]
-fn tls_cert_create_accepts_a_ca_with_a_non_pkcs8_key_and_repeated_subject_attributes() {
+fn tls_cert_create_accepts_a_non_pkcs8_ca_key_and_repeated_ca_subject_attributes() {
     for generate in ["genrsa -traditional -out old.key 2048", "ecparam -genkey -name secp384r1 -out old.key"] {
         let site = CertificateDirectory::new();
         site.openssl(generate);

@@ -243,7 +243,7 @@ fn servers_of_two_clusters_do_not_merge_their_raft_state() {
 }
 
 #[test]
-fn a_kv_write_and_a_check_result_each_keep_their_trace_id_from_the_follower_to_the_leader() {
+fn a_kv_write_or_check_result_has_the_same_trace_id_on_the_follower_and_the_leader() {
     let folder = temporary_directory();
     let addresses = [unique_address(), unique_address()];
     let traced = ["-server", "-bootstrap-expect=2", "-log-level=trace"];

@@ -131,7 +131,8 @@ fn serve(mut stream: UnixStream, state: &Mutex<State>) {
         }
         ["exec", "e1", "start"] if state.hangs => return state.hanging.push(stream),
         ["exec", "e1", "start"] => {
-            // Standard output, then standard error, each prefixed with its length.
+            // The response has a frame for standard output, then a frame for standard error. Each frame's header
+            // includes the length of its data.
             let output = b"\x01\0\0\0\0\0\0\x03up \x02\0\0\0\0\0\0\x02ok";
             let head = "HTTP/1.1 200 OK\r\nContent-Type: application/vnd.docker.raw-stream\r\n\r\n";
             let _ = stream.write_all(&[head.as_bytes(), output].concat());

@@ -19,7 +19,7 @@ const WAN_PORT: u16 = 8302;
 /// packet and the moment when the test kills the peer.
 const PEER_IDLE_TIMEOUT: Duration = Duration::from_secs(25);
 
-/// How long a read waits for one connection to a peer before it tries the next.
+/// How long a read request waits on one connection to a peer before the agent tries the next connection.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// This bit of a QUIC packet's first byte is set only in handshake packets.
@@ -190,7 +190,7 @@ fn a_restored_peering_dialer_responds_before_the_old_connection_times_out() {
 }
 
 #[test]
-fn a_site_opens_its_wan_tcp_port_only_once_another_cluster_may_dial_the_site() {
+fn a_site_keeps_its_wan_tcp_port_closed_until_it_generates_a_peering_token() {
     let hub = start_datacenter(unique_address(), "hub", &[]);
     let shop = join(&hub, "-site");
     let accepts_tcp = || TcpStream::connect((shop.address, WAN_PORT)).is_ok();
@@ -224,7 +224,7 @@ fn a_cluster_is_disconnected_when_another_cluster_takes_over_its_peering() {
 }
 
 #[test]
-fn a_restarted_site_connects_to_hub_servers_that_joined_while_the_site_was_connected() {
+fn a_restarted_site_connects_to_hub_servers_that_were_added_while_the_site_was_connected() {
     let folder = tempfile::tempdir().expect("a temporary directory");
     let start = |node: &str, address, more: &[&str]| {
         Agent::start_member(folder.path(), node, address, &[], &[&["-server"], more].concat())

@@ -89,7 +89,7 @@ fn dig_and_kdig_get_answers_during_a_flood_of_10000_connections() {
 #[test]
 fn a_stalled_handshake_does_not_block_other_clients() {
     let (agent, folder) = start_agent_with_certificate();
-    // Capture a client's initial packet with a server that never responds.
+    // Capture a client's initial packet by pointing the client at a socket that never responds.
     let silent = UdpSocket::bind((unique_address(), 0)).expect("a free port");
     let port = silent.local_addr().expect("it is bound").port().to_string();
     let server = format!("@{}", silent.local_addr().expect("it is bound").ip());

@@ -136,7 +136,7 @@ fn a_partitioned_leader_rejects_writes_and_default_consistency_reads() {
     let is_written =
         poll_until(TIMEOUT, "acknowledged write", || pool.put(others[0], "key", "new").then(|| cut.elapsed()));
     println!("writes were accepted again {} ms after the leader was cut off", is_written.as_millis());
-    // Send these requests concurrently, because each request waits for a leader until its hold timeout.
+    // Send these requests concurrently, because each request waits for a leader until the RPC hold timeout expires.
     let ask = |head: &str, body: &str| {
         let mut connection = pool.host(lost).connect().expect("the agent accepts connections");
         let message = format!("{head} HTTP/1.1\r\nHost: agent\r\nContent-Length: {}\r\n\r\n{body}", body.len());

@@ -1,4 +1,4 @@
-//! The history of a hub with real sites, under default deny.
+//! Tests the event history of a hub with real sites. The default ACL policy is `deny`.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -115,7 +115,7 @@ fn an_oversized_content_length_is_rejected_with_consuls_message() {
     assert_eq!(said[0], said[1]);
 }
 
-/// Checks a deliberate difference from Consul, which stores an oversized chunked KV value in full, and reads other
+/// Checks a deliberate difference from Consul. Consul stores an oversized chunked KV value in full, and reads other
 /// chunked bodies until it runs out of memory.
 #[test]
 fn an_oversized_chunked_body_is_rejected() {

@@ -50,7 +50,7 @@ impl LockHolder {
         LockHolder(child)
     }
 
-    /// Lets the child exit, and returns its remaining output.
+    /// Lets the child exit, and returns the rest of the child's output.
     fn release_and_read_output(mut self) -> String {
         self.0.stdin.take().expect("it is piped").write_all(b"go\n").expect("the program reads");
         let ended = self.0.wait_with_output().expect("our own child can be waited for");
@@ -106,7 +106,8 @@ fn a_lock_and_a_semaphore_cannot_share_a_prefix() {
 
 /// Waits until the lock is held, then destroys the holder's session.
 fn revoke_lock(address: Ipv4Addr, prefix: &str) {
-    // The index of a missing key is at least 1, so this blocking query waits for the lock to be taken.
+    // This blocking query waits until the lock is taken, because the index that the agent reports for a missing key is
+    // at least 1.
     let held = request(address, "GET", &format!("/v1/kv/{prefix}/.lock?index=1&wait=30s"));
     let held: Value = serde_json::from_str(&held).expect("somebody has taken the lock");
     let session = held[0]["Session"].as_str().expect("a session holds it");
@@ -167,7 +168,7 @@ fn termination_signals_are_forwarded_and_the_lock_is_released() {
     }
 }
 
-/// Returns whether a process has exited, including as an unreaped zombie.
+/// Returns whether a process has exited. An unreaped zombie counts as exited.
 fn has_process_exited(pid: &str) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"));
     stat.map_or(true, |stat| stat.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with('Z')))

@@ -178,7 +178,8 @@ fn agent_with_proxies() -> (Agent, TcpStream) {
     (agent, open)
 }
 
-/// Writes a config entry and waits until new connections succeed or fail as expected.
+/// Writes a config entry, and waits until a new connection from `web` to `db` succeeds if `connects` is true, or fails
+/// if it is false.
 fn write_entry_and_await_effect(agent: &Agent, entry: &Value, connects: bool) {
     write(agent.address, "PUT", "/v1/config", entry);
     poll_until(AGENT_TIMEOUT, &format!("effect of {entry}"), || {
@@ -305,7 +306,7 @@ fn a_hub_relays_traffic_between_two_datacenters_without_decrypting_it() {
 }
 
 #[test]
-fn a_site_reaches_a_service_of_its_hub_only_while_a_site_policy_grants_it() {
+fn a_site_reaches_a_service_of_its_hub_only_while_a_site_policy_grants_access() {
     let start = |more: &[&str]| {
         let mut agent = Agent::start(Binary::Lictor, &[&["-dev", "-hcl=connect { sidecars = true }"], more].concat());
         agent.wait_for_leadership();

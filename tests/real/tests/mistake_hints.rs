@@ -70,7 +70,7 @@ fn doctor_reports_a_missing_plugin_file_even_if_acls_hide_the_published_plugins(
 const MISSPELLED_RULES: &str = r#"servce "web" { policy = "read" } key "a" { policy = "read" }"#;
 
 #[test]
-fn an_unknown_resource_is_logged_once_each_time_a_policy_is_written() {
+fn an_unknown_acl_resource_is_logged_once_per_policy_write() {
     let (mut agent, root) = start_default_deny_server(Binary::Lictor, &[]);
     root.create_token_with_policy("web", MISSPELLED_RULES).call("GET kv/a");
     root.set_rules("web", r#"service "web" { policy = "read" }"#);

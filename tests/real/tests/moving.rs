@@ -104,7 +104,8 @@ fn start_server_with_disk(folder: &Path, disk: &str, name: &str, address: Ipv4Ad
     server
 }
 
-/// Returns each server's name, address and voter status as reported by `address`. Empty without a leader.
+/// Returns each server's name, address and voter status, as reported by the agent at `address`. The list is empty while
+/// there is no leader.
 fn raft_peers(address: Ipv4Addr) -> Vec<(String, String, bool)> {
     parse_raft_peers(&request(address, "GET", "/v1/operator/raft/configuration", b"").text())
 }

@@ -33,7 +33,7 @@ fn the_performance_data_of_a_nagios_plugin_becomes_metrics_and_plots() {
 }
 
 #[test]
-fn perfdata_of_a_failing_script_is_recorded_even_if_its_line_is_cut_from_the_check_output() {
+fn perfdata_of_a_failing_script_is_recorded_even_if_truncation_removes_it_from_the_check_output() {
     let agent = start_with_script(&json!(["sh", "-c", "echo 'TOO WARM | air=-4.5C;-15;-10'; seq 10000; exit 2"]));
 
     assert_eq!(poll_until(AGENT_TIMEOUT, "gauge", || gauge(&agent, "air_celsius"))["Value"], -4.5);

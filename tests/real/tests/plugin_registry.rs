@@ -19,7 +19,7 @@ use tempfile::TempDir;
 
 const PASSWORD: &str = "open sesame";
 
-/// The user `ci` with the bcrypt hash of [`PASSWORD`].
+/// An `htpasswd` line for the user `ci`, with the bcrypt hash of [`PASSWORD`].
 const HTPASSWD: &str = "ci:$2b$04$hf43M2JxH9OxLi8MmqN50uqAfFFEUPYoDyXQ8/wGKTpN/a9h.HLYC\n";
 
 const LOGIN_FLAGS: [&str; 2] = ["-username=ci", "-password-file=password"];

@@ -79,7 +79,7 @@ fn a_plugin_push_reaches_all_remaining_servers_even_if_the_leader_dies_midway() 
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (mut servers, client) = start_cluster(folder.path());
     let file = write_file(folder.path(), "large.wasm", &large_plugin());
-    // The leader may change after the first election.
+    // Look up the current leader, because leadership may have changed since the first election.
     let place = poll_until(AGENT_TIMEOUT, "leader", || {
         let leader = get(client.address, "/v1/status/leader");
         servers.iter().position(|server| json_str(&leader).starts_with(&format!("{}:", server.address)))

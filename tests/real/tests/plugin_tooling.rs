@@ -69,7 +69,7 @@ fn plugin_test_explains_each_failure_and_still_runs_the_remaining_tests() {
 }
 
 #[test]
-fn the_plugin_test_command_supports_network_mocks_file_mocks_and_repeated_runs() {
+fn the_plugin_test_command_supports_repeated_runs_and_mocks_for_network_and_files() {
     let folder = tempfile::tempdir().unwrap();
     let plugin = write_file(folder.path(), "devices.wasm", &guest_component("devices"));
     write_file(folder.path(), "temp", b"21500");
@@ -99,7 +99,7 @@ fn the_plugin_test_command_supports_network_mocks_file_mocks_and_repeated_runs()
 }
 
 #[test]
-fn expecting_critical_status_does_not_hide_a_plugin_crash_or_an_undeclared_connection() {
+fn a_plugin_test_fails_on_a_crash_or_unmocked_connection_even_if_critical_is_expected() {
     let folder = tempfile::tempdir().unwrap();
     let plugin = write_file(folder.path(), "hostile.wasm", &guest_component("hostile"));
     let server = TcpListener::bind("127.0.0.1:0").unwrap();

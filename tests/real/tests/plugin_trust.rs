@@ -1,4 +1,4 @@
-//! Plugin trust: agents accept files signed by a trusted key, and native code only from the operator.
+//! Plugin trust: agents accept files that are signed by a trusted key. They accept native code only from the operator.
 
 use std::path::Path;
 

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Starts a gateway, and an agent with the README's check of several values.
+/// Starts a gateway and an agent. The agent runs the README's example check that reads several values.
 fn start() -> (SocketAddr, Device, CheckAgent) {
     let address = free_address();
     let gateway = Device::modbus_gateway(address);
@@ -30,7 +30,7 @@ fn assert_keeps_passing(gateway: &Device, agent: &CheckAgent, id: &str, unit: u8
 }
 
 #[test]
-fn a_single_check_can_read_register_values_bits_coils_and_discrete_inputs() {
+fn a_modbus_check_can_read_registers_and_bits_and_coils_and_discrete_inputs() {
     let (address, _gateway, agent) = start();
     agent.wait_for("service:pump", "passing", "pressure is 12.5\noverheated is 0\nrunning is 1");
     assert_eq!(agent.gauge("service:pump", "value", &[("name", "pressure")]), Some(12.5));

@@ -8,7 +8,7 @@ use real::plugins::lictor_command;
 use real::tools::expect_success;
 use serde_json::json;
 
-/// Starts an agent on the first host, with the README's check, which pings the second host.
+/// Starts an agent on the first host. The agent runs the README's example check, which pings the second host.
 fn start(network: &Network) -> CheckAgent {
     network.host(0).enter();
     let grants = r#""10.77.0.0/24", "10.78.0.1", "127.0.0.1", "::1", "localhost""#;

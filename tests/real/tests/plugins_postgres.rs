@@ -102,8 +102,8 @@ fn non_root_command(name: &str) -> Command {
     }
     let mut command = installed_command("setpriv");
     command.args([format!("--reuid={NOBODY_UID}"), format!("--regid={NOBODY_UID}")]).arg("--clear-groups");
-    // PostgreSQL may be unpacked in root's home directory, which this user can read only with `dac_read_search`.
-    // `no_setuid_fixup` makes that capability apply to access(2) too.
+    // PostgreSQL may be unpacked in root's home directory, which the user `nobody` can read only with the capability
+    // `dac_read_search`. `no_setuid_fixup` makes that capability apply to access(2) too.
     command.args(["--inh-caps=+dac_read_search", "--ambient-caps=+dac_read_search", "--securebits=+no_setuid_fixup"]);
     command.arg(name).current_dir("/");
     command

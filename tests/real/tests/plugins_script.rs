@@ -141,7 +141,7 @@ fn a_script_starts_tls_with_the_settings_of_its_check() {
 }
 
 #[test]
-fn a_file_based_script_can_read_files_save_state_and_report_metrics() {
+fn a_script_loaded_from_a_file_can_read_files_and_save_state_and_report_metrics() {
     let directory = tempfile::tempdir().unwrap();
     let script = "const runs = (state.load()?.runs ?? 0) + 1;
         state.save({runs});
@@ -174,7 +174,7 @@ fn a_script_has_no_access_without_a_grant() {
 }
 
 #[test]
-fn a_script_fails_only_its_own_check_when_it_exceeds_the_cpu_stack_or_memory_limit() {
+fn an_exceeded_cpu_or_stack_or_memory_limit_fails_only_the_check_of_that_script() {
     let directory = tempfile::tempdir().unwrap();
     // The infinite loops use a short CPU limit, which ends them. The allocating scripts need a long CPU limit, so that
     // they reach the memory limit first.
@@ -220,7 +220,7 @@ fn run_fleet_command(words: &[&str], plugins: &Path, directory: &Path) -> (bool,
 }
 
 #[test]
-fn the_fleet_validate_command_locates_syntax_errors_or_warns_if_the_script_plugin_is_missing() {
+fn fleet_validate_reports_script_syntax_errors_or_warns_that_the_plugin_is_missing() {
     let (directory, plugin) = (tempfile::tempdir().unwrap(), built_component_path("script"));
     let fleet = r#"assignment "all" {
         plugin "script" {}

@@ -54,8 +54,8 @@ fn start_snmpd(address: SocketAddr) -> Device {
     Device::snmpd(address, &configuration)
 }
 
-/// Runs the README example at `index` against `address`. The plugin is granted all addresses and environment variables
-/// that the tests use.
+/// Runs the README example with the number `index`, and points it at `address`. The plugin may access all addresses and
+/// environment variables that the tests use.
 fn start(index: usize, address: SocketAddr) -> CheckAgent {
     let address = address.to_string();
     let replacements = [

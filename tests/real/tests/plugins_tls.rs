@@ -18,7 +18,7 @@ fn start_agent(plugin: &str, allow: &str) -> PluginAgent {
     PluginAgent::start(&[(plugin, &built_component_path(plugin), allow)])
 }
 
-/// Returns an `allow` entry for the CA and the client certificate.
+/// Returns an `allow` entry that grants access to the CA certificate, the client certificate and the client key.
 fn tls_files_grant(files: &TlsFiles) -> String {
     format!("tls_files = {:?}", ["ca.pem", "client.pem", "client.key"].map(|file| files.path(file)))
 }

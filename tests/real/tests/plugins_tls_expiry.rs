@@ -57,7 +57,7 @@ fn the_expiry_check_supports_servers_with_legacy_tls_settings() {
         )
     });
     let tls_1_0_address = tls_1_0.address;
-    // This device disconnects if the hello names a version above TLS 1.0.
+    // This device disconnects if the ClientHello specifies a version above TLS 1.0.
     let intolerant = start_mock_server(move |client| {
         let mut hello = [0; 11];
         if client.peek(&mut hello).is_ok() && hello[9..] == [3, 1] {
@@ -135,7 +135,7 @@ fn the_expiry_check_ignores_chain_certificates_that_a_client_does_not_need() {
 fn a_handshake_failure_after_the_certificate_is_a_warning_unless_a_client_certificate_is_required() {
     let (mutual, plain) = (start_tls_server(90, &["-tls1_2", "-Verify", "1"]), start_tls_server(90, &["-tls1_2"]));
     let plain_address = plain.address;
-    // This server answers the hello, and disconnects instead of finishing the handshake.
+    // This server responds to the ClientHello, and then disconnects without finishing the handshake.
     let broken = start_mock_server(move |mut client| {
         let mut server = TcpStream::connect(plain_address).unwrap();
         let (mut hello, mut reply) = ([0; 4096], Vec::new());

@@ -70,7 +70,7 @@ fn write_check_as_v0_7(file: PathBuf, record: &Value) {
 }
 
 #[test]
-fn a_check_with_tls_pins_is_a_critical_placeholder_in_version_0_7_and_is_restored_by_an_upgrade() {
+fn a_check_with_tls_pins_is_a_critical_placeholder_in_version_0_7_and_is_restored_after_an_upgrade() {
     let saved = AgentWithSavedChecks::new();
     let (file, record) = saved.read_check_as_v0_7("pinned");
     assert_eq!([&record["kind"], &record["service_id"]], ["Fixed", "ups"]);

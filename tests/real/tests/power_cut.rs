@@ -165,7 +165,7 @@ fn proxies_and_gateways_enforce_saved_intentions_until_a_server_is_available_aga
 }
 
 #[test]
-fn dns_resolves_local_and_saved_services_subject_to_acls_while_the_servers_are_down() {
+fn dns_resolves_permitted_local_and_saved_services_while_the_servers_are_down() {
     let mut shop = ServerAndClient::start();
     let printer = json!({"Node": "printer", "Address": "192.0.2.7", "Service": {"Service": "ipp"}});
     shop.root.call_ok(&format!("PUT catalog/register {printer}"));

@@ -47,7 +47,8 @@ fn put(address: Ipv4Addr, key: &str) {
     assert_eq!((answer.status, answer.text().trim_end()), (200, "true"), "{key}");
 }
 
-/// Waits for a live leader by sending a read, because a write to a dead leader may have an unknown outcome.
+/// Waits for a live leader by sending a consistent read. A write would be unsuitable, because its outcome may be
+/// unknown if it goes to a dead leader.
 fn wait_for_leader(address: Ipv4Addr) {
     let read = request(address, "GET", "/v1/kv/nothing?consistent", b"");
     assert_eq!(read.status, 404, "{}", read.text());
@@ -162,7 +163,7 @@ fn a_recovered_cluster_does_not_readmit_its_lost_servers() {
     one.wait_for_leadership();
     let _two = start_server(folder, "two", addresses[1], &addresses);
     let mut three = start_server(folder, "three", addresses[2], &addresses);
-    // The old servers form a quorum of the old cluster, and stay separate from the recovered cluster.
+    // The old servers `two` and `three` form a quorum of the old cluster, and stay separate from the recovered cluster.
     three.wait_for_line("New leader elected");
     one.wait_for_line("EventMemberJoin: three");
 

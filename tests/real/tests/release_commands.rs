@@ -134,7 +134,7 @@ fn release_create_writes_nothing_if_its_input_is_invalid() {
 }
 
 #[test]
-fn the_release_show_command_fails_for_an_altered_unsigned_or_incomplete_release() {
+fn the_release_show_command_fails_if_the_release_is_altered_or_unsigned_or_incomplete() {
     let (shell, publisher) = (Shell::with_key(), Publisher::generate());
     publisher.release().script("#!/bin/sh\n").platform("aarch64-edge").version("1.2.3").create(&shell.path("good"));
     let printed = shell.expect("lictor release show good");

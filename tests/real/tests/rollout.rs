@@ -15,7 +15,7 @@ use real::http::{get, request};
 use real::pool::poll_until;
 use serde_json::Value;
 
-/// The timeout for each wait. It allows for 100 debug builds of the agent that compile a plugin at the same time.
+/// The timeout for each wait. It is long enough for 100 agents (debug builds) to compile a plugin at the same time.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(240);
 
 struct Fleet {

@@ -12,7 +12,7 @@ use serde_json::Value;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// A check on the site's server that keeps the site from converging until [`Fleet::finish_update`] is called.
+/// A check that runs on the site's server. It keeps the site from converging until [`Fleet::finish_update`] is called.
 const PENDING_CHECK: &str = r#"check { nodes = { name = "shop-*" } id = "ready" name = "ready" ttl = "1h" }"#;
 
 /// A hub, and the servers of the sites `shop-0`, `shop-1` and so on.
@@ -151,7 +151,7 @@ fn a_rollout_completes_even_if_an_unaffected_node_fails() {
 }
 
 #[test]
-fn a_bad_change_is_tried_at_one_affected_site_if_no_first_stage_site_is_affected() {
+fn a_bad_change_is_tried_at_one_affected_site_if_the_first_stage_has_no_affected_site() {
     let fleet = Fleet::start(3);
     let _kiosks = [1, 2].map(|shop| {
         let arguments = [&format!("-datacenter=shop-{shop}"), "-node-meta=role:kiosk"];

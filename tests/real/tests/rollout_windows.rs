@@ -13,7 +13,7 @@ use serde_json::Value;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A hub with the site `shop`, which runs revision 1 with the price `1`.
+/// A hub and its site `shop`. The site runs revision 1, which sets the key `config/price` to `1`.
 struct Fleet {
     hub: Agent,
     site: Agent,
@@ -47,7 +47,8 @@ impl Fleet {
         output
     }
 
-    /// Applies a directory with this price. Sites with the label `sale=yes` get the price `0`.
+    /// Applies a fleet directory that sets the key `config/price` to `price`. Sites with the label `sale=yes` get the
+    /// value `0` instead.
     fn apply(&self, price: &str, flags: &[&str]) -> String {
         let directory = self.root.path().join("fleet");
         fs::create_dir_all(&directory).expect("a writable directory");
@@ -86,7 +87,8 @@ impl Fleet {
         });
     }
 
-    /// Waits until the site has downloaded content ahead of its window, which shows that the hub has decided to wait.
+    /// Waits until the site has downloaded content ahead of its maintenance window. That download shows that the hub
+    /// has decided to wait for the window.
     fn wait_for_prefetch(&mut self) {
         self.site.wait_for_line("downloaded content ahead of the maintenance window");
     }

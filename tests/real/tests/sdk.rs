@@ -19,8 +19,9 @@ use real::servers::{free_address, start_fixed_http_server, start_mock_server};
 use real::tools::{binaries_dir, expect_success, installed_command, target_dir, tools_dir};
 use serde_json::{Value, json};
 
-/// A shell prelude that isolates the README's steps. The network has only loopback, and all processes exit with the
-/// shell. `$1` becomes `/tmp`, `$2` has the prebuilt agent, and `$3` has cargo's intermediate artifacts.
+/// A shell prelude that isolates the README's steps. The only network interface is loopback, and all processes exit
+/// with the shell. The directory `$1` is mounted at `/tmp`. The directory `$2` contains the prebuilt agent, and `$3`
+/// contains cargo's intermediate artifacts.
 const SANDBOX_PRELUDE: &str = r#"
 ip link set dev lo up
 mkdir -p "$1/clone/target/release" "$1/build"
@@ -58,8 +59,8 @@ fn following_the_sdk_readme_produces_a_check_that_passes_and_then_detects_a_fail
     assert!(critical.contains("could not request http://127.0.0.1:9999/"), "{said}");
 }
 
-/// Converts a block to shell commands: `sh` blocks verbatim, and `hcl` blocks to a command that writes the agent's
-/// configuration.
+/// Converts a README code block to shell commands. An `sh` block is returned verbatim. An `hcl` block becomes a command
+/// that writes the agent's configuration.
 fn as_shell_commands(block: &Block) -> String {
     match block.language.as_str() {
         "sh" => block.text.clone(),
@@ -216,7 +217,8 @@ struct Example {
     language: &'static str,
     /// The README's install command, which `tests/setup` has already run.
     install: &'static str,
-    /// The directory that the install command creates, and the location of that directory as prepared by `tests/setup`.
+    /// The name of the directory that the install command creates, and the path at which `tests/setup` has prepared
+    /// that directory.
     installed: Option<(&'static str, &'static str)>,
     /// The component that the README's commands build.
     component: &'static str,
@@ -263,7 +265,8 @@ impl Example {
         parent.join("example")
     }
 
-    /// Runs the `lictor plugin run` command of the project's README, as changed by `adapt`, and returns its output.
+    /// Takes the `lictor plugin run` command from the project's README, passes the command through `adapt`, and runs
+    /// the result. Returns the output.
     fn run(&self, adapt: impl Fn(&str) -> String) -> String {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let page = fs::read_to_string(self.create(folder.path()).join("README.md")).expect("a page");

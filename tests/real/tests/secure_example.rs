@@ -1,5 +1,5 @@
-//! Runs an example from `docs/security.md` as printed: the setup that does not use `init`. Each machine is represented
-//! by a loopback address and a directory.
+//! Runs the example in `docs/security.md` that sets up a cluster without `init`, using the commands as printed. Each
+//! machine is represented by a loopback address and a directory.
 
 use std::collections::BTreeMap;
 use std::fs;

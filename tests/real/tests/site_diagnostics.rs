@@ -59,7 +59,7 @@ fn status(address: Ipv4Addr, path: &str, token: &str) -> u16 {
 }
 
 #[test]
-fn the_hub_can_read_a_nodes_logs_and_other_diagnostics_if_the_node_allows_it() {
+fn the_hub_can_read_logs_and_other_diagnostics_from_a_node_that_allows_diagnostics() {
     let temporary = tempfile::tempdir().unwrap();
     let directory = temporary.path();
     let allow = format!("-hcl={ALLOW_DIAGNOSTICS_CONFIG}");

@@ -158,7 +158,7 @@ fn template_failures_on_a_client_agent_reach_the_hub_despite_default_deny_acls()
 }
 
 #[test]
-fn the_hub_proxies_only_authorized_reads_of_a_sites_agent_api() {
+fn the_hub_proxies_only_authorized_reads_to_the_agent_api_of_a_site() {
     let directory = tempfile::tempdir().unwrap();
     let hub = start_server(directory.path(), "hub", &[&default_deny_acl_flag()]);
     let shop = start_site(

@@ -1,4 +1,4 @@
-//! A site's keepalives behind a firewall, and the hub's count of its traffic.
+//! A site's keepalives behind a firewall, and the hub's count of the site's traffic.
 
 use std::net::Ipv4Addr;
 use std::path::Path;

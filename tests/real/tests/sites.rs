@@ -14,7 +14,8 @@ use real::routed::{NatDatacenters, request_on_host};
 use real::tools::installed_command;
 use serde_json::Value;
 
-/// Starts a single-server datacenter with a key and a service named after the datacenter.
+/// Starts a single-server datacenter. Its KV key `where` contains the datacenter's name, and it has a service named
+/// `in-DATACENTER`.
 fn start_datacenter(datacenter: &str, more: &[&str]) -> Agent {
     let (node, dc) = (format!("-node=n-{datacenter}"), format!("-datacenter={datacenter}"));
     let mut agent = Agent::start(Binary::Lictor, &[&["-dev", &node, &dc], more].concat());
@@ -85,7 +86,7 @@ fn a_hub_and_its_spokes_query_each_other_by_datacenter_name() {
 }
 
 #[test]
-fn a_datacenter_with_certificate_files_can_invite_others() {
+fn a_datacenter_that_uses_certificate_files_can_invite_another_datacenter() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     for words in [&["tls", "ca", "create"][..], &["tls", "cert", "create", "-server", "-dc=hub"]] {
         let made = Command::new(Binary::Lictor.path()).args(words).current_dir(folder.path()).output();

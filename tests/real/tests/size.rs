@@ -2,9 +2,10 @@
 //! `cross/check` limits the size of the shipped binary.
 //!
 //! The baselines are in `sizes.txt` next to this file; `sizes.txt` also explains the 10% tolerance. The test measures
-//! the test build, because a release build takes minutes and its memory grows along with the test build's. To avoid
-//! flakiness, the test counts only `RssAnon` (which excludes debug information and the C library), pins the agent to
-//! one CPU (each additional CPU adds a thread and its stacks), and allows time for excess memory to be released.
+//! the test build, because a release build takes minutes, and growth in one build's memory also shows in the other.
+//! Three measures prevent flakiness. The test counts only `RssAnon`, which excludes debug information and the C
+//! library. It pins the agent to one CPU, because each additional CPU adds a thread and its stacks. It also gives the
+//! agent time to release excess memory.
 
 #![expect(clippy::disallowed_types, clippy::disallowed_methods, reason = "a process of its own runs in real time")]
 

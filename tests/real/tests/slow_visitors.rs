@@ -1,5 +1,5 @@
-//! Mesh connections that stall or pile up on a WAN connection block neither management requests nor each other. A
-//! visitor is a client that opens such a mesh connection.
+//! Mesh connections may stall or pile up on a WAN connection. They must not block management requests or each other. In
+//! these tests, a visitor is a client that opens such a mesh connection.
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
@@ -79,7 +79,7 @@ fn start_camera_with_upstream(server: &Agent, mut upstream: Value, client: &Agen
     let viewer =
         json!({"Name": "viewer", "Port": 9001, "Connect": {"SidecarService": {"Proxy": {"Upstreams": [upstream]}}}});
     for (agent, mut service) in [(server, camera), (client, viewer)] {
-        // Without an address, the sidecars of all running tests would compete for one port.
+        // Give the service the agent's address. Otherwise the sidecars of all running tests would compete for one port.
         service["Address"] = json!(agent.address);
         let response = request(agent.address, "PUT", "/v1/agent/service/register", service.to_string().as_bytes());
         assert_eq!(response.status, 200, "{}", response.text());

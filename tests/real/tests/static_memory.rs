@@ -1,4 +1,5 @@
-//! The static binaries have their own functions to copy and compare memory, which must behave like the system's.
+//! The static binaries have their own functions for copying and comparing memory. These functions must behave like the
+//! system's versions.
 
 use std::path::Path;
 use std::process::Command;

@@ -219,7 +219,8 @@ fn count_keys(address: Ipv4Addr) -> Option<usize> {
     serde_json::from_str::<Vec<String>>(&response.text()).ok().map(|keys| keys.len())
 }
 
-/// Flips a bit in `text` as a disk would, without changing the modification time.
+/// Finds `text` in `file` and flips one of its bits. The file's modification time stays the same, as it would after a
+/// disk fault.
 fn flip_bit(file: &Path, text: &str) {
     let modified = fs::metadata(file).and_then(|metadata| metadata.modified()).expect("the file exists");
     let mut bytes = fs::read(file).expect("the file is readable");

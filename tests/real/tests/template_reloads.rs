@@ -75,7 +75,7 @@ fn nginx_reload_command(folder: &Path) -> String {
 fn start_agent(folder: &Path) -> Agent {
     let mut agent = Agent::start(Binary::Lictor, &["-dev"]);
     agent.wait_for_leadership();
-    // Without a first value, the template would write no file, and nginx could not start.
+    // Set an initial value. Without it, the template would write no file, and nginx could not start.
     put(&agent, "nginx/http/server/proxy", "first.example");
     fs::create_dir_all(folder).expect("a new folder");
     agent

@@ -15,7 +15,8 @@ use crate::authorization::api::{
 
 const READ_ALL_RULES: &str = r#"node_prefix "" { policy = "read" } service_prefix "" { policy = "read" }"#;
 
-/// Starts a server and a client agent with ACLs. Also returns their APIs with the management token.
+/// Starts a server and a client agent with ACLs. Returns both agents, and for each an `Api` that uses the management
+/// token.
 fn start_server_and_client(directory: &Path) -> ([Agent; 2], [Api; 2]) {
     let (server, root) = start_default_deny_server(Binary::Lictor, &[]);
     let acl = default_deny_flag(&format!("tokens {{ agent = {ROOT_TOKEN:?} }}"));
@@ -235,7 +236,8 @@ fn identical_blocking_queries_share_one_server_request_but_time_out_independentl
     });
 }
 
-/// Starts the only server of `dc2`, which joins `dc1` with an invitation of this kind.
+/// Starts the only server of `dc2`, which joins `dc1` with an invitation. `kind` is the flag of `lictor invite` that
+/// selects the type of invitation.
 fn start_remote_datacenter(directory: &Path, hub: &Agent, kind: &str) -> (Agent, Api) {
     let (invited, output) = hub.run_cli(&["invite", kind, &format!("-token={ROOT_TOKEN}")]);
     assert!(invited, "{output}");
@@ -248,8 +250,8 @@ fn start_remote_datacenter(directory: &Path, hub: &Agent, kind: &str) -> (Agent,
     (agent, root)
 }
 
-/// Registers 100 instances in `dc1`, watches one change to them from the remote datacenter, and returns the index after
-/// the change.
+/// Registers 100 instances of `web` in `dc1`, and changes one of them while the remote datacenter watches the service.
+/// Returns the index after the change.
 fn watch_remote_change(root: &Api, remote: &Api) -> u64 {
     (0..100).for_each(|number| register_web_instance(root, number, "passing"));
     let snapshot = remote.call("GET health/service/web?dc=dc1&cached");
@@ -279,7 +281,7 @@ fn a_federated_server_serves_its_latest_remote_data_while_the_other_datacenter_i
 }
 
 #[test]
-fn a_sites_subscription_is_limited_by_the_site_policy_and_the_local_token() {
+fn a_subscription_from_a_site_is_limited_by_the_site_policy_and_the_local_token() {
     let (directory, (hub, root)) = (tempfile::tempdir().unwrap(), start_default_deny_server(Binary::Lictor, &[]));
     let (_site, remote) = start_remote_datacenter(directory.path(), &hub, "-site");
     let allow = |rules: &str| root.call_ok(&format!("PUT sites/policy/all {}", json!({"Rules": rules})));

@@ -142,7 +142,7 @@ fn a_duplicate_datacenter_name_is_rejected_until_the_first_datacenter_is_removed
 }
 
 #[test]
-fn a_duplicate_or_removed_datacenter_cannot_join_even_if_it_shares_the_hubs_ca() {
+fn a_duplicate_or_removed_datacenter_cannot_join_even_if_it_shares_a_ca_with_the_hub() {
     let hosts = ["hub", "east", "east"].map(Host::new);
     let files = tempfile::tempdir().expect("a temporary directory");
     for words in ["tls ca create", "tls cert create -server -dc=hub", "tls cert create -server -dc=east"] {
@@ -186,7 +186,7 @@ fn a_datacenter_leaves_the_wan_pool_but_keeps_its_name_when_it_becomes_a_site() 
     assert_eq!(dns_response_code(&east, "box.node.nowhere.consul"), "NXDOMAIN");
     assert_fails(&hosts[3].start(&[]), &["join", "-wan", &invite(&hub, &["-wan"])], "registered as a site");
 
-    // The hub's cached responses from a site also survive a restart of the hub.
+    // The responses that the hub has cached from a site also survive a restart of the hub.
     assert_eq!(dns_response_code(&hub, "box.node.east.consul"), "NOERROR");
     east.kill();
     stop(hub);

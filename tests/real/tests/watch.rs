@@ -230,7 +230,7 @@ fn the_watch_command_retries_after_an_error_even_without_a_handler() {
 }
 
 #[test]
-fn watch_exits_cleanly_on_sigint_and_sigterm() {
+fn the_watch_command_exits_cleanly_on_sigint_and_sigterm() {
     let agent = start_agent();
     for signal in [Signal::INT, Signal::TERM] {
         let words = ["-type=key", "-key=colour", "cat"];
@@ -259,7 +259,7 @@ fn sigterm_is_forwarded_to_a_running_handler() {
 }
 
 #[test]
-fn monitor_exits_cleanly_on_sigint_and_sigterm() {
+fn the_monitor_command_exits_cleanly_on_sigint_and_sigterm() {
     let agent = start_agent();
     for signal in [Signal::INT, Signal::TERM] {
         let command = lictor_command(agent.address, &["monitor", "-log-level=debug"]);
@@ -305,7 +305,7 @@ fn the_agent_invokes_both_script_handlers_and_http_handlers_for_configured_watch
 }
 
 #[test]
-fn validate_reports_an_invalid_watch() {
+fn the_validate_command_reports_an_invalid_watch() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let file = write_config_file(
         folder.path(),

@@ -28,8 +28,8 @@ use crate::world::Report;
 /// short for the periodic full sync.
 const CONVERGENCE_TIME_LIMIT: Duration = Duration::from_secs(40);
 
-/// The time limit for the catalog to match after a client agent starts in a healthy cluster. It is so short that the
-/// agent's first sync has to succeed.
+/// The time limit for the catalog to match the local state after a client agent starts in a healthy cluster. The limit
+/// is so short that the agent's first sync has to succeed.
 const FIRST_SYNC_TIME_LIMIT: Duration = Duration::from_secs(1);
 
 /// The time limit for a failed service to disappear from the catalog when ACLs prevent the agent from updating the
@@ -140,8 +140,8 @@ impl Datacenter {
         self.recover()
     }
 
-    /// Deletes a service's token and then fails the service's check. The service must disappear from the catalog, and
-    /// must reappear when it is registered with a new token.
+    /// Deletes a service's token and then marks the service's check as failed. The service must disappear from the
+    /// catalog, and must reappear when it is registered with a new token.
     fn fail_service_whose_token_is_deleted(&mut self) -> Result<(), String> {
         let (server, node) = (Node::Server(0), self.shuffled(self.nodes())[0]);
         let identities = json!([{"ServiceName": "till"}]);

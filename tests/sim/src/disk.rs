@@ -79,7 +79,7 @@ impl SimDisks {
         SimDisks { random, inner: Arc::new(Mutex::new(inner)) }
     }
 
-    /// Replaces this disk's contents with the flushed writes and the cache files of `original`.
+    /// Replaces this disk's contents with a copy of the data on `original`: its flushed writes and its cache files.
     pub fn copy_from(&self, original: &SimDisks) {
         let durable = original.inner().durable.clone();
         self.inner().durable = durable;
@@ -112,7 +112,8 @@ impl SimDisks {
         self.inner().files.clear();
     }
 
-    /// Replaces or removes a file after the time of a flush. A crash in the meantime leaves the file unchanged.
+    /// Waits as long as a flush takes, and then replaces or removes a file. A crash during the wait leaves the file
+    /// unchanged.
     async fn change_file(&self, name: String, content: Option<Vec<u8>>) -> io::Result<()> {
         tokio::time::sleep(self.flush_time()).await;
         let mut inner = self.inner();
@@ -138,7 +139,7 @@ impl SimDisks {
         let mut inner = self.inner();
         lost.iter().take(kept).for_each(|(op, _)| inner.durable.apply(op.clone()));
         drop(inner);
-        // Dropping the pending writes fails their completions.
+        // Drop the pending writes, so that their callers get an error.
         drop(lost);
         disk.filled.notify_one();
     }

@@ -1,7 +1,7 @@
 //! The race between a new server's first anti-entropy sync and the creation of the management token that it needs.
 //!
-//! A slow disk makes the sync win the race. Creating the token takes a Raft write, whereas the sync needs only reads
-//! before its token is checked.
+//! The simulation uses a slow disk, so that the sync wins the race. Creating the token takes a Raft write, whereas the
+//! sync only reads until its token is checked.
 
 use std::time::Duration;
 

@@ -1,7 +1,8 @@
 //! All nodes of a site lose power, and return in any order, with or without a quorum and an uplink.
 //!
-//! The site has three servers and two client agents. One server and both client agents each run a service that calls
-//! all three services through the mesh. Just before each power cut, an intention denies one of these calls.
+//! The site has three servers and two client agents. Three nodes run a service: one server and both client agents. Each
+//! service calls all three services through the mesh. Just before each power cut, an intention denies one of these
+//! calls.
 
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};

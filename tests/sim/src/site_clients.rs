@@ -23,7 +23,8 @@ use crate::world::Report;
 
 const STEP_MS_MAX: u64 = 200;
 
-/// The time in which a till must notice a new server or an approval. It covers a few doublings of the backoff.
+/// The time limit for a till to notice that it has a new server or has been approved. The limit allows the till's retry
+/// backoff to double a few times.
 const TILL_RECONNECT_TIME_LIMIT: Duration = Duration::from_secs(150);
 
 const GOSSIP_KEYS: [&str; 2] =
@@ -80,9 +81,8 @@ fn simulate(seed: u64, story: fn(&mut Shop) -> Result<(), String>) -> Report {
     Report { digest: shop.ground.trace.digest(), broken, tail: shop.ground.trace.tail() }
 }
 
-/// A till does not enroll again after an outage of its server. When the server is replaced, the till switches to the
-/// new server only after the hub has accepted that server. The hub rotates its CA between the outage and the
-/// replacement.
+/// Checks that a till does not enroll again after an outage of its server. Then rotates the hub's CA and replaces the
+/// server. The till must switch to the new server only after the hub has accepted that server.
 pub fn run_replacement(seed: u64) -> Report {
     simulate(seed, |shop| {
         let (image, till) = (shop.open(json!({}))?, Node::Till(0));
@@ -161,8 +161,8 @@ pub fn run_missed_rotations(seed: u64) -> Report {
     })
 }
 
-/// A till keeps waiting for approval during an outage of the hub. When the till is later removed at the hub, the site
-/// revokes the till.
+/// Checks that a till keeps waiting for approval during a hub outage. Also checks that the site revokes the till when
+/// the operator later removes the till at the hub.
 pub fn run_approval(seed: u64) -> Report {
     simulate(seed, |shop| {
         let (image, till) = (shop.open(json!({ "Approve": true }))?, Node::Till(0));

@@ -19,7 +19,7 @@ fn the_same_seed_gives_the_same_trace() {
 }
 
 #[test]
-fn acknowledging_before_flushing_is_detected() {
+fn the_simulator_detects_when_a_write_is_acknowledged_before_it_is_flushed() {
     let lying = Plan { disk_lies: true, ..Plan::SHORT };
     let found =
         (0..20).flat_map(|seed| simulate_agent(seed, lying).broken).any(|broken| broken.starts_with("durability: "));

@@ -92,7 +92,7 @@ fn the_simulator_detects_when_a_denied_request_reaches_its_service() {
 }
 
 #[test]
-fn acknowledging_before_flushing_is_detected() {
+fn the_simulator_detects_when_a_write_is_acknowledged_before_it_is_flushed() {
     first_failure(0, |seed| simulate_datacenter(seed, Bugs { lying_disks: true, ..Bugs::default() }));
 }
 

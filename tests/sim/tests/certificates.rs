@@ -15,7 +15,7 @@ fn a_hub_accepts_the_new_ca_of_a_site_and_rejects_the_former_ca_after_a_rotation
 }
 
 #[test]
-fn federated_datacenters_accept_each_others_new_ca_after_a_rotation() {
+fn federated_datacenters_stay_connected_after_both_rotate_their_cas() {
     Seeds { ci: 1, all: 20 }.check(run_federation_rotation);
 }
 

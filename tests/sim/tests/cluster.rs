@@ -20,7 +20,7 @@ fn the_same_seed_gives_the_same_trace() {
 }
 
 #[test]
-fn acknowledging_before_flushing_is_detected() {
+fn the_simulator_detects_when_a_write_is_acknowledged_before_it_is_flushed() {
     first_failure(0, |seed| simulate_cluster(seed, Bugs { lying_disks: true, ..Bugs::default() }));
 }
 

@@ -32,7 +32,7 @@ fn a_site_uses_tcp_if_a_firewall_cuts_each_quic_connection_after_a_few_seconds()
 }
 
 #[test]
-fn idle_sites_stay_reachable_with_little_traffic_behind_nats_with_short_timeouts() {
+fn idle_sites_stay_reachable_and_use_little_traffic_despite_short_nat_timeouts() {
     Seeds { ci: 1, all: 10 }.check(run_short_nat_timeouts);
 }
 

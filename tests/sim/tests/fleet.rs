@@ -94,6 +94,6 @@ fn excessive_keepalive_traffic_is_detected() {
 }
 
 #[test]
-fn node_tokens_are_kept_replaced_or_removed_in_response_to_site_and_hub_changes() {
+fn node_tokens_are_kept_or_replaced_or_removed_as_the_site_and_the_hub_change() {
     Seeds { ci: 1, all: 20 }.check(sim::fleet::node_tokens::run);
 }

@@ -108,8 +108,8 @@ fn packet_loss_causes_no_false_failures() {
     assert_eq!(world.false_failures_since(Instant::START).0.len(), 0);
 }
 
-/// Packet loss affects small pools more than large pools. Small pools have few members to send indirect probes. Their
-/// suspicion timeout is also short if a suspicion needs no confirmations from other members.
+/// Packet loss affects small pools more than large pools. A small pool has few members that can send indirect probes. A
+/// small pool's suspicion timeout is also short if no other member has to confirm a suspicion.
 #[test]
 fn heavy_packet_loss_causes_no_false_failures_in_small_pools() {
     const POOLS: u64 = 200;
@@ -166,7 +166,7 @@ fn a_host_that_stalls_for_a_long_time_does_not_mark_healthy_members_as_failed() 
 /// Without local health awareness, a member that receives every ack too late would suspect every member that it probes.
 /// Local health awareness reduces these false suspicions by lengthening the lagging member's timeouts.
 #[test]
-fn local_health_awareness_makes_lagging_members_suspect_fewer_healthy_members() {
+fn lagging_members_suspect_fewer_healthy_members_if_local_health_awareness_is_enabled() {
     let healthy_accused = |awareness_max| {
         let timing = Timing { awareness_max, ..Timing::LAN };
         let weather = NetworkConditions { late: (0..100).step_by(20).collect(), ..NetworkConditions::reliable(9) };

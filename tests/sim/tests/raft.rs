@@ -134,6 +134,6 @@ fn the_same_seed_gives_the_same_trace() {
 }
 
 #[test]
-fn acknowledging_before_flushing_is_detected() {
+fn the_simulator_detects_when_a_write_is_acknowledged_before_it_is_flushed() {
     assert!((0..10).any(|seed| !run_seed(seed, true).1.is_empty()));
 }

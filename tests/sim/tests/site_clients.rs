@@ -9,12 +9,12 @@ fn a_client_enrolls_again_after_a_server_replacement_but_not_after_an_outage() {
 }
 
 #[test]
-fn a_client_catches_up_after_missing_rotations_of_the_gossip_key_and_the_hub_ca() {
+fn a_client_catches_up_after_it_misses_a_gossip_key_rotation_and_a_hub_ca_rotation() {
     Seeds { ci: 1, all: 10 }.check(run_missed_rotations);
 }
 
 #[test]
-fn a_client_that_awaits_approval_joins_after_a_hub_outage_and_is_revoked_when_removed() {
+fn a_pending_client_is_approved_after_a_hub_outage_and_is_revoked_when_removed() {
     Seeds { ci: 1, all: 20 }.check(run_approval);
 }
 

@@ -65,7 +65,7 @@ fn the_simulator_detects_an_agent_that_keeps_crashing_after_a_bad_revision() {
 }
 
 #[test]
-fn the_simulator_detects_when_a_restore_changes_a_site_without_confirmation() {
+fn the_simulator_detects_when_a_snapshot_restore_changes_a_site_without_confirmation() {
     assert_bug_is_detected(Bug::EarlyConfirmation, Episode::of(Change::Restore(Restore::InPlace)), "restore: ");
 }
 

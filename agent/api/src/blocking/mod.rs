@@ -17,14 +17,15 @@ const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// The average interval between requests while the result changes constantly.
 const AVERAGE_REQUEST_INTERVAL: Duration = Duration::from_millis(20);
 
-/// How much earlier a request may be sent than the average rate of one request per `AVERAGE_REQUEST_INTERVAL` would
-/// allow. This allowance permits short bursts, so the rate limit does not delay occasional changes.
+/// How far ahead of schedule a request may be sent, where the schedule is one request per `AVERAGE_REQUEST_INTERVAL`.
+/// This allowance permits short bursts, so the rate limit does not delay occasional changes.
 const REQUEST_BURST_ALLOWANCE: Duration = Duration::from_secs(1);
 
 /// The minimum interval between requests if the agent returns an unchanged index before the wait time has expired.
 const UNCHANGED_RESULT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A read that yields its current result and then each change. Created by [`crate::Request::watch`].
+/// A read request that yields the current result, and then a new result after each change. Created by
+/// [`crate::Request::watch`].
 ///
 /// - **Index reset.** If a response has a lower index, for example after a restore, the query treats it as a change and
 ///   continues from that index. After an error the query starts from index 0, because the next server may have
@@ -116,8 +117,8 @@ impl<T> BlockingQuery<T> {
     }
 
     /// Returns the next result. The first call, and the first call after an error, return the current result. Other
-    /// calls wait until the index changes. The result may equal the previous result. Dropping the future loses no
-    /// change.
+    /// calls wait until the index changes. The result may equal the previous result. This method is cancel safe: if its
+    /// future is dropped, no change is lost.
     ///
     /// # Errors
     /// The request failed. Call again to retry.

@@ -6,7 +6,8 @@ use super::*;
 use crate::{Call, Client, RawResponse, Request, Transport};
 
 /// A fake agent that responds immediately with the next index in its list, or fails if that entry is `None`. The
-/// response body echoes the request's path and query. Stale responses lag by 5 s.
+/// response body echoes the request's path and query. Each response reports that the last contact with the leader was 5
+/// s ago.
 struct ScriptedAgent(Vec<Option<u64>>, AtomicUsize);
 
 impl Transport for ScriptedAgent {

@@ -66,7 +66,7 @@ impl Client {
         status::Status(self)
     }
 
-    /// A request to any endpoint that responds with status 200 and JSON.
+    /// Builds a request to any endpoint. The response must have status 200 and a JSON body.
     pub fn json<T: DeserializeOwned + 'static>(&self, call: Call) -> Request<T> {
         self.request(call, |raw| raw.json())
     }

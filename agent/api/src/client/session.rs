@@ -30,7 +30,7 @@ pub struct NewSession {
     /// How long the session's locks stay unavailable after the session ends; `None` for 15 seconds.
     #[serde(serialize_with = "wire::duration", skip_serializing_if = "Option::is_none")]
     pub lock_delay: Option<Duration>,
-    /// The IDs of the checks whose failure ends the session; `None` for the node's gossip health.
+    /// The IDs of the checks whose failure ends the session. `None` selects the node's gossip health check.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub node_checks: Option<Vec<String>>,
     /// What happens to the locked keys when the session ends.

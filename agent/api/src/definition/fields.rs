@@ -34,8 +34,8 @@ fn is_empty_field(name: &str, value: &Value) -> bool {
             text.is_empty() || text == "default" && matches!(&*normalize_field_name(name), "namespace" | "partition")
         }
         Value::Array(items) => items.is_empty(),
-        // `{}` does not count as empty, because the field could be a misspelled operation that takes no parameters.
-        // Such a field must not be ignored.
+        // An empty object, `{}`, is not treated as absent, because the field could be the misspelled name of an
+        // operation that takes no parameters. Such a field must not be ignored.
         Value::Object(members) => {
             !members.is_empty() && members.iter().all(|(name, value)| is_empty_field(name, value))
         }
@@ -86,7 +86,7 @@ impl<'a> Fields<'a> {
         format_json_field_error(value, &format!("{}.{field}", self.owner), go_type)
     }
 
-    /// Formats the error with the field name as spelled in the file.
+    /// Formats a type mismatch error for a configuration file. The message spells the field name as the file does.
     fn file_type_mismatch_message(&self, value: &Value, field: &str, go_type: &str) -> String {
         let key = self.written(field);
         match go_type.starts_with("[]") {
@@ -157,8 +157,8 @@ impl<'a> Fields<'a> {
         }
     }
 
-    /// Reads an integer field, or zero if the field is absent. Files may use a decimal point or an exponent; the
-    /// fraction is truncated.
+    /// Reads an integer field. Returns zero if the field is absent. In a file, the number may have a decimal point or
+    /// an exponent, and any fraction is truncated.
     ///
     /// # Errors
     /// The field has another type, or does not fit in 64 bits.

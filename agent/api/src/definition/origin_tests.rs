@@ -133,7 +133,8 @@ fn policy_with_plugins_and_secrets() -> Policy {
     policy
 }
 
-/// Returns the local state of an agent with the mesh service `db`, after `origin` has defined the service `web`.
+/// Creates an agent's local state that contains the mesh service `db`. Then adds `definition` as the service `web`, as
+/// if the definition came from `origin`, and returns the state.
 fn state_after_definition(origin: Origin, mut definition: Value) -> Local {
     let policy = Arc::new(policy_with_plugins_and_secrets());
     let plugins = policy.plugins.keys().map(|name| (name.clone(), None)).collect();
@@ -163,7 +164,7 @@ fn state_after_definition(origin: Origin, mut definition: Value) -> Local {
 }
 
 #[test]
-fn a_definition_is_limited_to_the_privileges_of_its_origin() {
+fn the_origin_of_a_definition_determines_its_privileges() {
     for (effect, definition, is_granted, expected) in check_effect_cases().into_iter().chain(proxy_effect_cases()) {
         let initial = |origin: Origin| match is_granted(state_after_definition(origin, definition.clone()).view()) {
             true => format!("{origin:?}")[..1].to_owned(),

@@ -168,7 +168,7 @@ fn the_error_for_an_unsupported_check_suggests_an_alternative() {
 }
 
 #[test]
-fn an_unsupported_check_in_a_file_becomes_critical_and_reports_why() {
+fn an_unsupported_check_in_a_file_is_critical_with_the_reason_in_its_notes() {
     let service = json!({"name": "web", "check": {"os_service": "c", "interval": "10s",
         "status": "passing", "deregister_critical_service_after": "1m"}});
     let spec = decode_service(&service, &Defaults::file()).expect("valid");
@@ -256,7 +256,7 @@ fn missing_tagged_addresses_default_to_the_ip_address_of_the_service() {
 }
 
 #[test]
-fn in_a_request_the_single_check_is_numbered_before_the_checks_in_the_list() {
+fn the_check_field_is_numbered_before_the_checks_list_in_a_request() {
     let body = json!({"Name": "m1", "Check": {"TTL": "20s"},
         "Checks": [{"TTL": "10s"}, {"TTL": "10s", "CheckID": "own"}, {"TTL": "10s", "Name": "named"}]});
     let spec = decode_service(&body, &Defaults::http()).expect("valid");
@@ -272,7 +272,7 @@ fn in_a_request_the_single_check_is_numbered_before_the_checks_in_the_list() {
 }
 
 #[test]
-fn in_a_config_file_the_single_check_is_numbered_after_the_checks_in_the_list() {
+fn the_check_field_is_numbered_after_the_checks_list_in_a_config_file() {
     let body = json!({"name": "m1", "check": [{"ttl": "20s", "name": "single"}], "checks": [{"ttl": "10s"}]});
     let spec = decode_service(&body, &Defaults::file()).expect("valid");
     let seen: Vec<_> = spec.checks.iter().map(|c| (c.id.as_str(), c.name.as_str())).collect();

@@ -35,7 +35,7 @@ pub struct Archive<T> {
     /// The metadata: Consul's fields `ID`, `Index`, `Term`, `Version` and `Size`, and the field `Lictor` with the
     /// lictor version that saved the archive.
     pub meta: Value,
-    /// The result of reading the state.
+    /// The value that the `read_state` callback of `scan` returned.
     pub state: T,
 }
 
@@ -140,8 +140,8 @@ fn write_padding(out: &mut impl Write, size: u64) -> io::Result<()> {
     io::copy(&mut io::repeat(0).take(size.next_multiple_of(BLOCK_BYTES as u64) - size), out).map(drop)
 }
 
-/// Reads a whole archive and verifies its checksums. `read_state` receives a reader for the state and the state's size
-/// in bytes. It does not have to read the state to the end.
+/// Reads a whole archive and verifies its checksums. The `read_state` callback receives two arguments: a reader for the
+/// state, and the state's size in bytes. The callback does not have to read the state to the end.
 ///
 /// # Errors
 /// The archive is unreadable, malformed or damaged.
@@ -209,7 +209,7 @@ pub fn verify(from: impl Read) -> Result<u64, String> {
     }
 }
 
-/// Reads the state of a verified archive in parts.
+/// A reader that returns the state from a verified archive, one part at a time.
 pub struct StateReader<R>(Take<Decompressor<R>>);
 
 impl<R: Read> StateReader<R> {
@@ -336,7 +336,8 @@ mod tests {
         for at in 0..packed.len() {
             let mut damaged = packed.clone();
             damaged[at] ^= 0x10;
-            // Corruption may go undetected in unused bytes of the gzip header, but then the state must be intact.
+            // If an unused byte of the gzip header is corrupted, unpacking may still succeed. In that case, the
+            // unpacked state must be intact.
             assert!(unpack(&damaged).ok().is_none_or(|found| found == state), "damaged at {at}");
         }
         assert_eq!(unpack(b"abc").unwrap_err(), "failed to decompress snapshot: unexpected EOF");

@@ -118,8 +118,8 @@ impl HttpTarget {
         Ok(HttpTarget { url, method: method.unwrap_or_else(|| "POST".to_owned()), header, timeout, skip_verify })
     }
 
-    /// Describes the handler's request as an HTTP health check that sends `body` to the target. If the check passes,
-    /// the body was delivered.
+    /// Builds the handler's request in the form of an HTTP health check that sends `body` to the target. A passing
+    /// check means that the body was delivered.
     pub fn request(&self, index: u64, body: String) -> CheckSpec {
         let mut header = self.header.clone();
         header.insert("Content-Type".to_owned(), vec!["application/json".to_owned()]);
@@ -223,7 +223,7 @@ impl Script {
     }
 }
 
-/// Writes the input of a script and waits until it exits.
+/// Writes `input` to a script's standard input, and waits until the script exits.
 ///
 /// # Errors
 /// Waiting for the process failed.
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn canceling_a_script_kills_its_child_processes() {
+    async fn child_processes_are_killed_when_a_script_is_canceled() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("pid");
         let line = format!("sleep 1000 & echo $! >{0}.tmp; mv {0}.tmp {0}; wait", file.display());

@@ -32,7 +32,7 @@ pub enum Kind {
     },
     /// The checks of a service.
     ServiceChecks(String),
-    /// The checks in a state; `any` for all.
+    /// The checks that have this status. The value `any` selects all checks.
     Checks(String),
     /// User events with this name; all events if it is empty.
     Event(String),
@@ -201,7 +201,7 @@ impl Plan {
         }
     }
 
-    /// Converts a result to the input of handlers. `seen` is the index of the previous result, or 0.
+    /// Converts a query result to the input that a handler receives. `seen` is the index of the previous result, or 0.
     pub fn handler_input(&self, seen: u64, answer: Value) -> Value {
         match (&self.kind, answer) {
             (Kind::Key(_), Value::Array(mut entries)) if entries.len() == 1 => {

@@ -1,7 +1,7 @@
 //! `acl`, `login` and `logout`: manage tokens, policies, roles, auth methods and binding rules.
 //!
-//! A [`RecordKind`] describes how records of one type are named, looked up and printed. Each type has its own file.
-//! Flags, output and exit codes match Consul's.
+//! A [`RecordKind`] describes how records of one type are named, looked up and printed. Each record type is implemented
+//! in its own source file. Flags, output and exit codes match Consul's.
 
 mod binding_rule;
 mod expanded_token;
@@ -132,7 +132,8 @@ fn load_flag_value(run: &Invocation, name: &str) -> Result<String, Failure> {
     load_argument_text(flag_value_or_empty(run, name), &format!("-{name}"))
 }
 
-/// Returns an argument's value, resolving `@FILE` and `-`. `what` names the argument in errors.
+/// Returns an argument's value as text. Reads the value from a file for `@FILE`, or from standard input for `-`. `what`
+/// is the argument's name in error messages.
 pub(crate) fn load_argument_text(argument: &str, what: &str) -> Result<String, Failure> {
     let data = load_argument_data(argument)?;
     let text = agent_compat::text::decode(&data).map_err(|error| Failure::new(format!("{what}: {error}")))?;

@@ -11,7 +11,7 @@ use crate::client::Call;
 use crate::command::{COMMAND_DEFAULTS, Command, Failure, Invocation};
 use crate::table::format_columns;
 
-/// The maximum number of site names in one row of the plan.
+/// The maximum number of site names in one row of the table that shows the effects of confirming.
 const NAMES_PER_ROW_MAX: usize = 5;
 
 /// The maximum number of sites whose lost labels are listed.

@@ -1,4 +1,5 @@
-//! The commands that manage a hub's sites and rollouts. `lictor fleet` needs wasmtime, so it is in the daemon.
+//! The commands that manage a hub's sites and rollouts. The `lictor fleet` command is implemented in the daemon
+//! instead, because that command needs wasmtime.
 
 pub(crate) mod history;
 pub mod hold;

@@ -148,7 +148,7 @@ pub(crate) fn request_json<T: DeserializeOwned>(run: &Invocation, action: &str, 
     decoded.map_err(|error| Failure::new(format!("Error {action}: {error}")))
 }
 
-/// Prints `value` in the format of `-format`.
+/// Prints `value` in the format that the `-format` flag selects.
 pub(crate) fn print<T: Serialize>(
     run: &mut Invocation,
     value: &T,

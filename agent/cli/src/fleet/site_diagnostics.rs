@@ -15,7 +15,7 @@ use crate::fleet::site::{
 
 const NODE: FlagSpec = FlagSpec::value("node", "name", "Query only this node of the site.");
 
-/// The prefix of a hub's response to a request for an unknown endpoint under `/v1/site/NAME/agent/`.
+/// The start of the body that a hub returns for an unknown endpoint under `/v1/site/NAME/agent/`.
 const UNKNOWN_ENDPOINT_RESPONSE: &[u8] = b"a site offers only";
 
 /// This module's entries in the command table.

@@ -116,7 +116,7 @@ impl SiteForwarder<'_> {
         Failure::new(format!("Error forwarding to {} at {}: {cause}", self.target, self.site))
     }
 
-    /// Runs until the target ends its output.
+    /// Connects standard input and output to the target. Returns when the target closes its output.
     async fn serve_stdio(&self) -> Result<(), Failure> {
         let (mut from_target, to_target) = tokio::io::split(self.connect().await?);
         // Ignore the result of this task. Even if the target stops reading its input, its remaining output must still

@@ -162,8 +162,8 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// Updates the existing record with the ID `target`, or else creates the record. Returns the local ID, or `None` if
-    /// the record was rejected.
+    /// Updates the existing record whose ID is `target`, or creates a record if `target` is `None`. Returns the
+    /// record's ID in this cluster, or `None` if the record was rejected.
     fn import_record(
         &mut self,
         kind: &RecordKind,
@@ -189,8 +189,8 @@ impl Writer<'_> {
         }
     }
 
-    /// Replaces the IDs in links with local IDs, and drops links to deleted records. Fails with the name of a linked
-    /// record that was rejected.
+    /// Rewrites a record's links to policies and roles so that they use the IDs in this cluster. Drops links to deleted
+    /// records. If a linked record was rejected, returns that record's name as the error.
     fn resolve_links(&mut self, record: &mut Value, label: &str) -> Result<(), String> {
         for (field, kind) in [("Policies", POLICY), ("Roles", ROLE)] {
             let Some(links) = record.get_mut(field).and_then(Value::as_array_mut) else { continue };
@@ -270,8 +270,9 @@ impl Writer<'_> {
                 self.progress.advance(batch.len());
                 continue;
             }
-            // Fall back to writing the keys one by one. Either the batch is a single key, which may be too large for a
-            // transaction, or the transaction failed, possibly because of one key.
+            // Fall back to writing the keys one by one. This happens if the batch has a single key, which may be too
+            // large for a transaction. It also happens if the transaction failed, because a single key may have caused
+            // the failure.
             for KvEntry { key, value, flags } in batch {
                 let call = Call::new("PUT", format!("/v1/kv/{}", escape_path(key))).with("flags", flags.to_string());
                 self.write(call.body(value.clone()), &format!("key {key:?}"))?;

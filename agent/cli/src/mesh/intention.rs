@@ -95,7 +95,7 @@ fn describe_intention(one: &Value) -> String {
     )
 }
 
-/// Builds the intentions to create from the arguments.
+/// Parses the command's arguments into the intentions that should be created.
 fn intentions_from_args(run: &Invocation) -> Result<Vec<Value>, Failure> {
     if run.flags.bool("file") {
         let read = |path: &String| {

@@ -86,7 +86,8 @@ fn parse_upstream_flag(written: &str) -> Result<Upstream, Failure> {
     if is_address && !service.is_empty() { Ok(found) } else { Err(refused()) }
 }
 
-/// Builds the proxy configuration from the flags, or from the registered service that they name.
+/// Builds the proxy configuration. If `-proxy-id` or `-sidecar-for` selects a registered service, the configuration
+/// comes from that service. Otherwise, it comes from the flags.
 fn proxy_spec_from_flags(run: &Invocation, client: &Client) -> Result<ProxySpec, Failure> {
     let flag = |name: &str| run.flags.last(name).unwrap_or_default();
     let id = match (flag("proxy-id"), flag("sidecar-for")) {

@@ -163,7 +163,8 @@ pub const FLAGS: &[FlagSpec] = &[
     ),
 ];
 
-/// The configuration key that each flag sets. Other flags have no effect or are handled elsewhere.
+/// Pairs of a flag and the configuration key that it sets. Flags that are not listed here have no effect or are handled
+/// elsewhere.
 const CONFIG_KEYS_BY_FLAG: &[(&str, &[&str])] = &[
     ("consul-addr", &["consul", "address"]),
     ("consul-retry", &["consul", "retry", "enabled"]),

@@ -41,8 +41,8 @@ pub use node_tokens::NodeTokenRequestInputs;
 pub use remote::PrimaryDatacenterClient;
 pub use tokens::{AgentTokens, TokenUse};
 
-/// How long a request waits after an upgrade, while the server determines whether the previous version enforced ACLs in
-/// this datacenter.
+/// After an upgrade, the server determines whether the previous version enforced ACLs in this datacenter. A request
+/// waits at most this long for that decision.
 const ENFORCEMENT_DECISION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The ACL settings of an agent.

@@ -1,5 +1,5 @@
-//! This agent's node tokens, and the signals that connect the tasks using the tokens to the task that requests the
-//! tokens. The rules are in [`agent_core::acl::node_token`].
+//! This agent's node tokens. One task requests these tokens, and the tasks that use them communicate with it through
+//! the signals defined here. The rules for node tokens are in [`agent_core::acl::node_token`].
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -135,8 +135,8 @@ impl AccessControl {
         self.token(TokenUse::Agent) != rejected
     }
 
-    /// On a server, returns the grants of the bundle that was applied at `index`. The result of `derive` is cached for
-    /// that index, so that all nodes' requests share it.
+    /// On a server, returns the grants from the hub's bundle that was applied at `index`. The result of `derive` is
+    /// cached for that index, so that the requests of all nodes reuse the result.
     pub async fn hub_grants(&self, index: Index, derive: impl Future<Output = HubGrants>) -> Arc<HubGrants> {
         let mut cached = self.issued.grants.lock().await;
         if let Some((_, grants)) = cached.as_ref().filter(|(cached_at, _)| *cached_at == index) {

@@ -16,7 +16,8 @@ use super::{AccessControl, Lookup, TokenPermissions, UnknownToken};
 
 /// The connection of a secondary datacenter's server to the primary.
 pub trait PrimaryDatacenterClient: Send + Sync {
-    /// Resolves a token at the primary. The timeout is shorter if the token `is_cached`.
+    /// Resolves a token at the primary. `is_cached` says whether the token is in the cache, in which case the timeout
+    /// is shorter.
     fn lookup<'a>(&'a self, secret: &'a str, is_cached: bool) -> BoxFuture<'a, Lookup>;
 
     /// Returns a local Raft index that no client has seen yet. When a token's permissions change, the token gets this

@@ -1,9 +1,9 @@
 //! The CA that `lictor init` generates for the first server of a new cluster.
 //!
-//! The CA is stored in a file, and this file lets the server bootstrap once. The file is removed as soon as the CA is
-//! in the replicated state. Unlike the `bootstrap` setting, the file cannot cause a server to form a second cluster
-//! after the server's disk is replaced. A site's CA is also the site's identity at the hub, so the CA must exist before
-//! the site redeems its invitation.
+//! The CA is stored in a file, whose presence lets the server bootstrap the cluster once. The file is removed as soon
+//! as the CA is in the replicated state. Unlike the `bootstrap` setting, the file cannot cause a server to form a
+//! second cluster after the server's disk is replaced. A site's CA must exist before the site redeems its invitation,
+//! because the CA is also the site's identity at the hub.
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -54,8 +54,8 @@ pub struct Credentials {
     pub agent: IssuedCertificate,
     /// The certificate for HTTPS, if the agent requested it. Servers that run lictor 0.6 issue no HTTPS certificate.
     pub https: Option<IssuedCertificate>,
-    /// The gossip keys. The list is empty for `auto_encrypt`, and when a server running lictor 0.7 renews the
-    /// certificate.
+    /// The gossip keys. The list is empty in a response to an `auto_encrypt` request, and in a renewal response from a
+    /// server that runs lictor 0.7.
     pub gossip_keys: Vec<String>,
     /// At a site, the fingerprint of each hub's CA, by hub name.
     pub hub_cas: BTreeMap<String, String>,

@@ -1,9 +1,9 @@
 //! Applies the revocations and the withdrawn CAs of the replicated state to a server's connections. The rules are in
 //! [`agent_core::ca::node_keys`].
 //!
-//! The replicated state can be older than the server's certificate after a power cut, or while a new server replays the
-//! log. An older state might still trust a stolen CA, so the server uses a provisional state until the replicated state
-//! has caught up.
+//! After a power cut, or while a new server replays the log, the replicated state can be older than the server's
+//! certificate. Such an outdated state might still trust a stolen CA, so the server uses a provisional state until the
+//! replicated state has caught up.
 
 use std::fmt;
 use std::path::Path;
@@ -145,8 +145,8 @@ impl PeerPolicy for CertificatePolicy {
         }
         let issuer = match trusted.iter().any(|ca| verify_ignoring_dates(&ca.der().into(), chain).is_ok()) {
             true => IssuerTrust::Trusted,
-            // A server with certificate files does not add withdrawn CAs to its TLS trust store. TLS has accepted the
-            // peer's certificate, so its issuer must be a CA other than the built-in CA.
+            // Accept the certificate, because its issuer must be a CA other than the built-in CA. TLS has accepted the
+            // certificate, and a server with certificate files does not add withdrawn CAs to its TLS trust store.
             false if has_other_cas => return Ok(()),
             false => IssuerTrust::Withdrawn,
         };

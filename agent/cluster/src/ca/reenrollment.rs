@@ -123,7 +123,7 @@ impl Reenrollment {
     }
 
     /// Resolves once the agent has stored new credentials: either a certificate from another CA, or the gossip keys
-    /// from a missed key rotation. The agent must then restart.
+    /// from a key rotation that the agent missed. The agent must then restart.
     pub async fn wait_for_new_ca(mut self, gossip: GossipHandle, tls: Arc<AgentTls>) {
         let (mut retries, mut is_first) = (Retries::new(), true);
         while !self.try_invitation(std::mem::take(&mut is_first)).await {

@@ -37,8 +37,7 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_sec
 /// The retry delay after a server issued a certificate for RPC but none for HTTPS.
 const HTTPS_RETRY_DELAY: Duration = Duration::from_secs(600);
 
-/// After a CA rotation, agents spread their renewals over a period. The length of that period is this duration
-/// multiplied by the number of gossip members.
+/// After a CA rotation, agents spread their renewals over this duration multiplied by the number of gossip members.
 const RENEWAL_SPREAD_PER_MEMBER: Duration = Duration::from_millis(5);
 
 /// The dependencies of the renewal loop.
@@ -137,8 +136,8 @@ async fn wait_for_new_ca(deps: &Deps, held: Option<&IssuedCertificate>, handled:
 }
 
 /// Tests the stored certificate by requesting a renewal and discarding the result. Resolves if the servers reject the
-/// certificate or have a new CA, so that a revoked agent uses its new invitation at once. If lictor 0.7 issued the
-/// certificate, the request also lets the servers record the agent's key.
+/// certificate or have a new CA. This test lets a revoked agent use its new invitation at once. If lictor 0.7 issued
+/// the certificate, the renewal request also lets the servers record the agent's key.
 async fn wait_for_rejection(deps: &Deps, held: Option<&IssuedCertificate>) {
     let mut backoff = BACKOFF;
     while let Some(held) = held {

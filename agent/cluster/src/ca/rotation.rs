@@ -38,7 +38,7 @@ pub enum CaOperationError {
     /// An outdated server would ignore the withdrawal of a CA.
     #[error(transparent)]
     Outdated(#[from] OutdatedAgents),
-    /// The cluster needs the server for its quorum.
+    /// The server to be revoked is needed for the quorum.
     #[error("cannot revoke server {0}, because {1}")]
     Quorum(String, QuorumError),
     /// Withdrawing the former CAs would leave the servers unable to connect to each other.
@@ -91,8 +91,9 @@ pub struct CaOperations<'a> {
 }
 
 impl CaOperations<'_> {
-    /// Whether a node has, or had, a copy of the CA's key, as every server does. The node's record in the replicated
-    /// state takes precedence over the Raft membership, because any holder of the gossip key can claim to be a server.
+    /// Whether a node has, or had, a copy of the CA's key. Every server has a copy. To decide whether the node is a
+    /// server, this method prefers the node's record in the replicated state to the Raft membership, because any holder
+    /// of the gossip key can claim to be a server.
     pub fn has_ca_key(&self, node: &str) -> bool {
         let is_member = || self.server.consensus.servers().iter().any(|server| server.node.eq_ignore_ascii_case(node));
         self.server.read(|state| state.is_recorded_as_server(node)).unwrap_or_else(is_member)
@@ -206,8 +207,8 @@ impl CaOperations<'_> {
         Ok(())
     }
 
-    /// Replaces the CAs and the node tokens. Any copy of the replicated state reveals these secrets, and replacing them
-    /// needs no action from an operator.
+    /// Replaces the CAs and the node tokens. These secrets are exposed in any copy of the replicated state, and can be
+    /// replaced without action from an operator.
     async fn replace_exposed_secrets(&self) -> Result<(), CaOperationError> {
         self.replace_ca(0).await?;
         for ops in self.server.read(node_token::delete_all_ops).chunks(OPS_MAX) {

@@ -160,8 +160,8 @@ async fn keep_key_recorded(issuer: &Issuer<'_>) {
     }
 }
 
-/// Creates the built-in CA and this server's certificate now. A reload calls this function before it makes the server
-/// require certificates, so that the CA can still replicate to the other servers.
+/// Creates the built-in CA and this server's certificate now. During a reload, call this function before the server
+/// starts to require certificates, so that the CA can still be replicated to the other servers.
 ///
 /// # Errors
 /// There is no leader, or the certificate cannot be issued.

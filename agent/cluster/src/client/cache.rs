@@ -88,7 +88,7 @@ impl StaleResponses {
 
 impl StaleDnsAnswers {
     /// If `answered` is a DNS answer, caches and returns it. If `answered` is an error, returns the cached answer,
-    /// unless the callback `newer` supplies a more recent answer. `newer` receives the age of the cached answer.
+    /// unless the callback `newer` supplies a more recent answer. The callback receives the age of the cached answer.
     pub fn cache_or_fall_back<E: fmt::Display>(
         &self,
         cache_key: &[u8],

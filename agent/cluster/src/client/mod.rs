@@ -341,8 +341,8 @@ pub async fn run(servers: Arc<Servers>, pool: GossipHandle, datacenter: String, 
         let known = std::mem::replace(&mut clusters, candidates.iter().filter_map(|server| server.cluster).collect());
         servers.step(Input::Servers(candidates));
         if !known.is_empty() && !clusters.is_subset(&known) {
-            // The servers started a new cluster at their old addresses. Report them as newly added servers, because the
-            // indexes that blocking queries use are not valid in the new cluster.
+            // The servers have started a new cluster at their old addresses. Report these servers as newly added,
+            // because a blocking query's index from the old cluster is not valid in the new cluster.
             servers.happened.appeared.increment();
         }
         loop {
@@ -376,9 +376,9 @@ pub async fn run(servers: Arc<Servers>, pool: GossipHandle, datacenter: String, 
     }
 }
 
-/// Sends a gossip join to the live servers, so that they learn of this agent. A server that lost its state still
-/// appears alive at its old address. Without this join, that server would know no client agents until the next gossip
-/// state exchange.
+/// Sends a gossip join to the live servers, so that they learn of this agent. The join is needed because a server that
+/// lost its state still appears alive at its old address. Without the join, that server would not learn of any client
+/// agent until the next gossip state exchange.
 async fn announce_to_servers(pool: GossipHandle, datacenter: String) {
     // Do not join while this agent is leaving, because the join would add the agent to the cluster again.
     let stays = pool.inspect(|machine| machine.me().status == Status::Alive).await;

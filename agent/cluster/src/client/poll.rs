@@ -10,8 +10,8 @@ use super::{ForwardError, Servers};
 use crate::rpc::{HttpHead, RequestHead};
 
 impl Servers {
-    /// Sends a poll to one server without failing over, so that the materialized view learns of a failure before
-    /// another server is tried.
+    /// Sends a poll request to one server. Does not fail over to another server, so that the materialized view learns
+    /// of a failure before another server is tried.
     pub(crate) async fn poll(&self, request: &Request, limit: Duration) -> Result<Response, ForwardError> {
         self.check_rpc_rate_limit()?;
         let address = self.list().order().next().ok_or(ForwardError::NoServers)?;

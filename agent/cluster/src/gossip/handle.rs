@@ -1,7 +1,7 @@
 //! The handle through which the agent uses its gossip pool.
 //!
-//! It is cheap to clone. The roster and received events are read without locking and can be watched. All other
-//! operations are requests to the gossip task.
+//! The handle is cheap to clone. The roster and the received user events are read without locking, and can be watched
+//! for changes. All other operations are sent as requests to the gossip task.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -179,8 +179,8 @@ impl GossipHandle {
         self.send_request(|reply| Request::ForceLeave { name: name.to_owned(), prune, reply }).await
     }
 
-    /// Removes the members with these lowercase names from this agent's roster. Gossip about these members is ignored
-    /// until another call replaces `names`.
+    /// Removes the members listed in `names` from this agent's roster. The names are lowercase. Gossip about these
+    /// members is ignored until a later call replaces the list.
     ///
     /// # Errors
     /// [`GossipError::Stopped`].

@@ -1,4 +1,4 @@
-//! Once at startup, rejoins the members that this agent knew in its previous run.
+//! Rejoins the members that this agent knew in its previous run. This happens once, at startup.
 
 use std::net::SocketAddr;
 

@@ -86,8 +86,8 @@ enum RejoinOutcome {
     Pointless,
 }
 
-/// Retries joining until this agent is back in contact with the cluster. Also ends if another member restores the
-/// contact first.
+/// Retries the join until this agent is back in contact with the cluster. Also stops retrying if another member
+/// restores the contact first.
 async fn rejoin_cluster(pool: &GossipHandle, wanted: &RetryJoin, discover: DiscoverFn) -> RejoinOutcome {
     let mut backoff = Backoff::new(JOIN_BACKOFF_MIN, wanted.interval);
     loop {

@@ -95,7 +95,7 @@ pub(super) async fn accept(
     loop {
         let event = tokio::select! {
             biased;
-            // A channel error also means that the agent has stopped.
+            // The `stop` channel returns an error if it is closed, which also means that the agent has stopped.
             _ = stop.wait_for(|stop| *stop) => Event::Stop,
             Some(Ok(address)) = streams.join_next() => Event::Ended(address),
             accepted = listener.accept() => Event::Accepted(accepted),

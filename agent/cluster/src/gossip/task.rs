@@ -100,7 +100,7 @@ pub(super) async fn run(parts: GossipTaskInputs, published: Publishers, mut stop
         };
         let wake = tokio::select! {
             biased;
-            // A channel error also means that the agent has stopped.
+            // The `stop` channel returns an error if it is closed, which also means that the agent has stopped.
             _ = stop.wait_for(|stop| *stop) => WakeEvent::Stop,
             () = due => WakeEvent::Due,
             Some(request) = requests.recv() => WakeEvent::Asked(request),
@@ -213,8 +213,9 @@ impl Task {
         }
     }
 
-    /// Handles a gossip event: publishes it, or sends it as the reply to a pending request. The requester may have
-    /// dropped its receiver.
+    /// Handles a gossip event: publishes the event, saves a changed keyring, or replies to a pending request. Member
+    /// events need no action here. A failure to send a reply is ignored, because the requester may have dropped its
+    /// receiver.
     async fn handle_event(&mut self, event: Event) {
         match event {
             Event::UserEvent(event) => {

@@ -146,14 +146,14 @@ async fn inbound_streams_are_limited_per_address() {
     }
     let mut late = TcpStream::connect(one.address).await.expect("it listens");
     let mut answer = Vec::new();
-    // The peer closes the stream, which may appear as EOF or as a reset.
+    // The gossip member closes the stream. Ignore the result of the read, which may be EOF or a connection reset.
     let _ = late.read_to_end(&mut answer).await;
     assert_eq!((answer.len(), one.handle.refused_stream_count()), (0, 1));
     drop(silent);
 }
 
 #[tokio::test]
-async fn every_member_responds_to_a_request_to_list_the_gossip_keys() {
+async fn every_member_responds_when_the_gossip_keys_are_listed() {
     let key = Key::new(&[1; 16]).expect("16 bytes");
     let with_key = |settings: &mut PoolSettings| settings.key = Some(Key::new(&[1; 16]).expect("16 bytes"));
     let (one, two) =

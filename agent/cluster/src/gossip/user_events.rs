@@ -45,7 +45,7 @@ pub struct UserEventFilter {
 }
 
 impl UserEventFilter {
-    /// Creates the filter for the agent `node`, whose services `local` returns.
+    /// Creates the filter for the agent named `node`. The callback `local` returns the agent's services.
     pub fn new(node: &str, local: Box<dyn Fn() -> Arc<LocalView> + Send + Sync>) -> UserEventFilter {
         UserEventFilter { node: node.to_owned(), local }
     }

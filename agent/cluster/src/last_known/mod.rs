@@ -86,7 +86,8 @@ impl LastKnownResults {
         self.table.lock().revision()
     }
 
-    /// The number of queries that use a saved `Class::Restriction` result, because no server has answered them yet.
+    /// The number of queries that no server has answered yet and that therefore use a saved `Class::Restriction`
+    /// result.
     pub fn stale_restrictions(&self) -> usize {
         self.stale_restrictions.load(Ordering::Relaxed)
     }

@@ -50,7 +50,7 @@ async fn a_damaged_file_is_removed() {
 }
 
 #[tokio::test]
-async fn a_failed_write_of_a_restriction_removes_the_previously_stored_version() {
+async fn the_stored_allow_result_is_removed_if_a_deny_result_cannot_be_written() {
     let directory = tempfile::tempdir().unwrap();
     let slot = start_store_and_open_slot(directory.path()).await;
     save(&slot, "allow").await;

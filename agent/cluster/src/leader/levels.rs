@@ -70,7 +70,7 @@ impl FeatureLevels {
     /// Requests `level`. The leader raises the datacenter to that level once all agents support it.
     pub fn request_level(&self, level: Level) {
         if self.wanted.fetch_max(level, Ordering::Relaxed) < level {
-            // Discard the agents' levels that were observed for an earlier request, because they may be outdated.
+            // Discard the view of the agents' levels, because it was built for an earlier request and may be outdated.
             self.view.store(None);
             self.wished.notify_one();
         }

@@ -152,8 +152,8 @@ struct LeaderDuties {
     sessions: SessionTimer,
     tombstones: TombstoneTimer,
     documents: DocumentTimer,
-    /// The sessions that the timer tracks. Only the sessions are stored, because a snapshot of the whole state would
-    /// keep deleted keys in memory.
+    /// The sessions that the session timer tracks. This field holds only the sessions, because a snapshot of the whole
+    /// state would keep deleted keys in memory.
     known: OrdMap<SessionId, Arc<Session>>,
     /// The roster version of the last reconciliation.
     members: u64,

@@ -112,8 +112,8 @@ pub async fn run(mut deps: Deps, stop: impl Future<Output = ()>) {
     }
 }
 
-/// Records Raft metrics: counts an election if this server started one after `counted_term`, and samples each
-/// follower's last contact time.
+/// Records Raft metrics. Counts an election if this server has campaigned in a term later than `counted_term`, and
+/// samples the time since the last contact with each follower.
 fn record_metrics(deps: &Deps, counted_term: &mut u64) {
     if let Some(term) = deps.consensus.current_term_if_campaigned().filter(|term| term > counted_term) {
         *counted_term = term;

@@ -71,7 +71,7 @@ impl RateLimiter {
         RateLimiter { limits, ..RateLimiter::default() }
     }
 
-    /// The rate limit of a budget; `None` if the budget is unlimited.
+    /// The rate limit for one kind of request; `None` if that kind is unlimited.
     pub fn rate(&self, budget: RateLimitKind) -> Option<Rate> {
         let RateLimits { mode, read_rate, write_rate, rpc_rate, rpc_burst } = self.limits;
         let with_burst = |per_second: f64| Rate { per_second, burst: (per_second * BURST_SECONDS).ceil() };

@@ -12,13 +12,13 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 use super::{LoadShedding, low_memory_error};
 
-/// The memory limit divided by this number is the maximum number of tunnels. A tunnel with a stalled reader buffers
-/// about half this many bytes.
+/// The memory budget of one tunnel, in bytes. The maximum number of tunnels is the memory limit divided by this budget.
+/// A tunnel with a stalled reader buffers about half of the budget.
 const MEMORY_BUDGET_PER_TUNNEL_BYTES: u64 = 256 << 10;
 
-/// One in this many allowed tunnels is protected (25%). A protected tunnel is closed only at the load shedding level at
-/// which a gateway disconnects its clients. The other tunnels are closed as soon as the server starts to reject new
-/// data, because the rejected data may belong to a rollout.
+/// The maximum number of tunnels is divided by this number to get the share of protected tunnels (25%). Load shedding
+/// closes a protected tunnel only at the level at which a gateway disconnects its clients. The other tunnels are closed
+/// as soon as the server starts to reject new data, because the rejected data may belong to a rollout.
 const PROTECTED_TUNNELS_DIVISOR: usize = 4;
 
 /// The number of tunnels that fit in a memory limit.

@@ -47,7 +47,8 @@ impl Verifier {
     }
 }
 
-/// Validates the settings of an auth method. Contacts no issuer, so a method can be created before its issuer runs.
+/// Validates the settings of an auth method. Does not contact the issuer, so an auth method can be created before its
+/// issuer is running.
 ///
 /// # Errors
 /// A setting is invalid. The message names the setting.

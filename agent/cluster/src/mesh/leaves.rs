@@ -18,7 +18,8 @@ const RENEWAL_CHECK_INTERVAL_MAX: Duration = Duration::from_secs(60);
 
 /// Access to the mesh CA: direct on a server, and by RPC on a client agent.
 pub trait LeafIssuer {
-    /// Returns the index of the CA roots, once that index exceeds `after` or `wait` has elapsed.
+    /// Waits until the index of the CA roots exceeds the index `after`, or until the duration `wait` has elapsed. Then
+    /// returns the index of the roots.
     fn roots_index(&self, after: Index, wait: Duration) -> impl Future<Output = Result<Index, ApiError>> + Send;
 
     /// Signs the public key of a service.
@@ -39,8 +40,9 @@ impl LeafCertificates {
         self.cache().expiries()
     }
 
-    /// Returns the leaf certificate of a service, once the certificate's index exceeds `after` or `wait` has elapsed.
-    /// The cache is shared by all tokens, so the caller must have checked `service:write`.
+    /// Returns the leaf certificate of a service. Blocks until the certificate's index exceeds the index `after`, or
+    /// until the duration `wait` has elapsed. The cache is shared by all tokens, so the caller must have checked
+    /// `service:write`.
     ///
     /// # Errors
     /// The issuer returned an error.

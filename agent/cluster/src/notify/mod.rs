@@ -22,7 +22,8 @@ pub use supervisor::{Deps, run};
 
 /// Delivers notifications. The agent's plugins implement this trait, and the simulator supplies its own implementation.
 pub trait NotificationSender: Send + Sync {
-    /// Makes one delivery attempt of bounded duration for the notifier `name`. An error contains no secrets.
+    /// Makes one delivery attempt for the notifier `name`. The attempt has a bounded duration, and a returned error
+    /// contains no secrets.
     fn send<'a>(
         &'a self,
         name: &'a str,
@@ -30,8 +31,8 @@ pub trait NotificationSender: Send + Sync {
         notification: &'a Notification,
     ) -> BoxFuture<'a, Result<(), DeliveryError>>;
 
-    /// Makes one attempt to send the open alerts again, if the notifier's receiver needs such repeats. As with `send`,
-    /// the duration is bounded and an error contains no secrets.
+    /// Makes one attempt to send the open alerts again, if the notifier's receiver needs them to be repeated. As with
+    /// `send`, the attempt has a bounded duration, and a returned error contains no secrets.
     fn repeat<'a>(
         &'a self,
         name: &'a str,

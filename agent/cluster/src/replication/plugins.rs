@@ -117,8 +117,8 @@ async fn replicate_plugin_version(
     }
     let document =
         Box::new(Document::new(Collection::Applied, &format!("{REPLICATED_PLUGIN_MARKER_PREFIX}{name}"), "{}".into()));
-    // Ignore a rejected write, because servers that run lictor 0.6 cannot store the marker. A plugin without a marker
-    // is not removed here when the source removes it.
+    // Ignore a rejection of this write, because servers that run lictor 0.6 cannot store the document that marks a
+    // plugin as replicated. Without that marker, this datacenter keeps the plugin when the source removes it.
     if let Err(error @ PluginReplicationError::Failed(_)) =
         write(deps, Command::Documents(vec![DocumentOp::Put { document, cas: None }])).await
     {

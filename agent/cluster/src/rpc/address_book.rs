@@ -1,7 +1,7 @@
 //! The current addresses of servers, by node ID.
 //!
-//! This map takes its addresses from gossip, because the Raft membership has outdated addresses if the servers moved
-//! while they were down. Raft looks up an address for every message, so the map is cached until the gossip roster
+//! The addresses come from gossip, because the addresses in the Raft membership are outdated if the servers moved while
+//! they were down. Raft looks up an address for every message, so the addresses are cached until the gossip roster
 //! changes.
 
 use std::collections::BTreeMap;

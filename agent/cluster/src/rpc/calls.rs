@@ -64,7 +64,7 @@ impl RpcResponse {
 
 /// The state of a pending call.
 enum PendingCall {
-    /// Awaiting the response. The number is the send queue's batch count at the time the request was queued.
+    /// Awaiting the response. The `u64` is the value of the send queue's batch counter when the request was queued.
     Answer(oneshot::Sender<Result<RpcResponse, CallError>>, u64),
     /// Awaiting the remaining frames of the response.
     Rest(oneshot::Sender<Result<RpcResponse, CallError>>, PartialMessage),

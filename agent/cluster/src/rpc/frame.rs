@@ -149,8 +149,8 @@ pub struct DnsHead {
 /// The responses that a client agent received from its recursors when it resolved the external names in a DNS answer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecursorResponses {
-    /// The random seed of the partial answer. The server uses the seed to put the service instances in the same order
-    /// again.
+    /// The random seed that ordered the service instances in the server's partial answer. The server uses the seed to
+    /// reproduce that order.
     pub seed: u64,
     /// Each name with the recursor's response packet. The packet is empty if no recursor responded.
     pub replies: Vec<(String, Vec<u8>)>,

@@ -36,7 +36,8 @@ const READ_PAUSE_THRESHOLD_BYTES: usize = 1 << 20;
 /// buffers.
 const COPIED_PAYLOAD_BYTES_MAX: usize = 16 << 10;
 
-/// The maximum number of frames of large messages in one batch, so that large messages do not delay small messages.
+/// The maximum number of frames that large messages may add to one batch. The limit keeps large messages from delaying
+/// small ones.
 const LARGE_FRAMES_PER_BATCH: usize = 4;
 
 /// The capacity that an empty buffer retains, in bytes.
@@ -235,8 +236,7 @@ pub(super) trait FrameHandler: Send {
     /// The maximum frame body size that is currently accepted, in bytes.
     fn body_max(&self) -> usize;
 
-    /// Whether this side stops reading while its send queue is full. The two sides of a connection must not both return
-    /// true.
+    /// Whether this side stops reading while its send queue is full. At most one side of a connection may return true.
     fn pauses(&self) -> bool;
 
     /// Handles a received frame.
@@ -276,8 +276,8 @@ impl<T: Send> Link<T> {
         state.out.writer = None;
     }
 
-    /// Waits for data to write. Returns whether another task woke the writer. Returns `None` once the queue is empty
-    /// and the connection is closing.
+    /// Waits until the queue has data to write, then returns whether another task woke the writer. Returns `None` once
+    /// the queue is empty and the connection is closing.
     async fn wait_for_output(&self) -> Option<bool> {
         poll_fn(|context| {
             let mut state = self.lock();

@@ -106,8 +106,9 @@ struct Peer {
     is_told: AtomicBool,
 }
 
-/// The pool uses the second request connection only when the first connection's in-flight count exceeds the second's by
-/// more than this number. A light load therefore needs only one connection.
+/// The load difference above which the pool uses the second request connection. The difference is the number of
+/// in-flight requests on the first connection minus the number on the second. A light load therefore needs only one
+/// connection.
 const SECOND_CONNECTION_THRESHOLD: usize = 16;
 
 /// A guard that counts an in-flight request on one of the two request connections until the guard is dropped.

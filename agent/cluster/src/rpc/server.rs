@@ -115,8 +115,8 @@ pub trait RpcHandlers: Send + Sync + 'static {
         None
     }
 
-    /// Answers a DNS question from another datacenter immediately. The answer uses the addresses tagged `wan` if the
-    /// caller requests them.
+    /// Immediately answers a DNS question that came from another datacenter. If `_wan_addresses` is true, the answer
+    /// uses the addresses tagged `wan`.
     ///
     /// # Errors
     /// The reason for the rejection.
@@ -384,8 +384,9 @@ async fn serve_connection(
     let mut drained = std::pin::pin!(drained);
     let mut is_drained = false;
     let mut rejected = Box::pin(async {
-        // If the caller's certificate is already unacceptable before the handshake, delay closing the connection. The
-        // delay lets the caller receive the reason in the handshake response.
+        // If the caller's certificate already fails the check and the RPC handshake is not complete yet, wait before
+        // closing the connection. The delay lets the caller receive the reason for the rejection in the handshake
+        // response.
         if tls.check_peer(caller.proof.chain()).is_err() && !caller.has_completed_handshake() {
             tokio::time::sleep(DRAIN_TIMEOUT).await;
         }

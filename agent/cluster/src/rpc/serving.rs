@@ -35,7 +35,7 @@ const CHUNK_BYTES_MAX: usize = 16 << 10;
 /// The timeout for receiving a request, and for the caller to identify itself on a new connection.
 pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The minimum interval between checks for requests that arrive too slowly.
+/// The minimum interval between two checks for requests that take too long to arrive.
 const SLOW_REQUEST_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The maximum size of a request before the handshake, in bytes. A handshake contains only names.
@@ -88,8 +88,8 @@ impl State<RunningRequests> {
     }
 
     /// Stops accepting requests, and sends a closing notice to the peer. The peer closes the connection once it has
-    /// read the notice and has no pending calls. Closing the connection from this side would silently lose requests in
-    /// transit.
+    /// read the notice and has no pending calls. If this side closed the connection instead, requests in transit would
+    /// be lost silently.
     pub fn announce_closing(&mut self) {
         if !std::mem::replace(&mut self.side.is_closing, true) {
             self.out.queue_frame(FrameKind::Closing, 0, &[]);

@@ -116,7 +116,7 @@ async fn start_echo_server(echo: EchoHandlers) -> (std::net::SocketAddr, Arc<Rpc
     start_server_with_stop_signal(echo, std::future::pending()).await
 }
 
-/// Starts a server with this identity. Returns its address and counters.
+/// Starts a server that presents `identity`. Returns the server's address and counters.
 async fn start_with_identity(identity: PeerIdentity) -> (std::net::SocketAddr, Arc<RpcCounters>) {
     let any = ListenAddress::Tcp("127.0.0.1:0".parse().unwrap());
     let listener = Env::real().network.listen(&any).await.unwrap();
@@ -435,7 +435,7 @@ async fn an_unread_stream_does_not_block_other_requests() {
 }
 
 #[tokio::test]
-async fn canceling_many_queries_does_not_affect_the_remaining_queries() {
+async fn the_remaining_queries_are_unaffected_when_many_queries_are_canceled() {
     let (address, counts) = start_echo_server(EchoHandlers::default()).await;
     let pool = client_pool();
     let ask = |uri: &'static str| {
@@ -474,7 +474,7 @@ fn start_stalling_server() -> (std::net::SocketAddr, std::sync::mpsc::Sender<()>
 }
 
 #[tokio::test]
-async fn canceling_queries_during_a_server_stall_does_not_affect_the_remaining_queries() {
+async fn the_remaining_queries_are_unaffected_when_queries_are_canceled_during_a_server_stall() {
     let (address, go_on, stalls) = start_stalling_server();
     let pool = client_pool();
     let ask = |uri: &'static str| {

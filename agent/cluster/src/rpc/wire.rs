@@ -30,7 +30,7 @@ pub enum FrameKind {
     Begin = 2,
     /// A continuation of a multi-frame message.
     More = 3,
-    /// The head of a response whose payload is streamed, with no time limit.
+    /// The head of a response with a streamed payload. The stream has no time limit.
     Stream = 4,
     /// A chunk of a streamed payload.
     Chunk = 5,

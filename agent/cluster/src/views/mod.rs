@@ -5,8 +5,8 @@
 //! and limited like any other request. A version 0.6 server rejects a poll with 404. The subscription rules are in
 //! [`agent_core::subscription`].
 //!
-//! Views are limited in number and size. An unused view stops polling but keeps its contents. The agent serves those
-//! contents during an outage, and they also make it cheap to subscribe again.
+//! Views are limited in number and size. An unused view stops polling but keeps its contents, so that the agent can
+//! serve them during an outage. Keeping the contents also makes it cheap to subscribe again.
 
 mod poller;
 #[cfg(test)]
@@ -279,7 +279,8 @@ impl Views {
     /// [`ViewKey`].
     pub fn evict_token(&self, datacenter: &str, token: &str) {
         let is_affected = |key: &ViewKey| key.token == token && key.datacenter == datacenter;
-        // Keep a view whose poll was rejected, because the view holds the backoff for the next subscription attempt.
+        // Do not evict a view in the `Rejected` state, because that view holds the backoff for the next subscription
+        // attempt.
         self.table().retain(|key, slot| !is_affected(key) || slot.status.link == SubscriptionState::Rejected);
     }
 

@@ -34,11 +34,11 @@ const UNCHANGED_POLL_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// The backoff after the second consecutive failed poll. The backoff doubles with each further failure.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 
-/// The total size limit divided by this value gives the limit for one view: 50% of the total.
+/// The divisor that derives the size limit of one view from the total size limit. One view may use 50% of the total.
 const VIEW_SIZE_LIMIT_DIVISOR: usize = 2;
 
-/// The total size limit divided by this value gives the limit for one encoded update: 12.5% of the total. The share is
-/// small because records grow several times larger when they are decoded.
+/// The divisor that derives the size limit of one encoded update from the total size limit. One update may use 12.5% of
+/// the total. The share is small because records grow several times larger when they are decoded.
 const UPDATE_SIZE_LIMIT_DIVISOR: usize = 8;
 
 pub(super) struct Poller {

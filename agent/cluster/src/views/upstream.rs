@@ -22,7 +22,7 @@ pub enum Upstream {
 pub(super) struct Timing {
     /// How long a request waits for the subscription to connect before the request is forwarded.
     pub connect_grace: Duration,
-    /// The extra time that a poll may take beyond its blocking time before it times out.
+    /// The margin that is added to a poll's blocking time to get the poll's timeout.
     pub timeout: Duration,
     /// The minimum time between two polls. Changes within that time are merged into one update.
     pub interval: Duration,

@@ -1,5 +1,5 @@
-//! Stores the CAs that a `-wan` invitation introduces. The inviting datacenter and the invited datacenter each store
-//! the other's CA.
+//! Stores the CA certificates that two datacenters exchange when one invites the other with a `-wan` invitation. Each
+//! datacenter stores the other's CA.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -27,8 +27,8 @@ impl Wan {
         *self.is_wanted.borrow() || !self.settings.sources.is_empty() || self.cache.has_datacenters()
     }
 
-    /// Whether a datacenter of this name may exist, in which case DNS must not report the name as nonexistent. On a
-    /// site, only the hub knows whether a datacenter exists.
+    /// Whether a datacenter with this name may exist. If so, DNS must not report the name as nonexistent. A site cannot
+    /// tell whether a datacenter exists; only its hub can.
     pub fn datacenter_may_exist(&self, datacenter: &str) -> bool {
         let is_inviter =
             |text: &String| Invitation::parse(text).is_ok_and(|found| !found.is_site && found.datacenter == datacenter);
@@ -87,8 +87,8 @@ impl Wan {
         }
     }
 
-    /// Evicts a datacenter that was found not to exist. Does nothing if this server's state is too outdated to be
-    /// trusted.
+    /// Evicts a nonexistent datacenter from the cache. Does nothing if this server's replicated state is too outdated
+    /// to be trusted.
     pub(super) fn evict_nonexistent_datacenter(&self, datacenter: &str) {
         if self.store.get().is_some_and(|store| store.is_ready()) {
             self.cache.update(|cache, now| cache.remove_datacenter(now, datacenter));

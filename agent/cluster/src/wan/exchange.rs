@@ -76,8 +76,8 @@ pub enum SiblingRequest {
     Subscribe,
     /// Asks the receiver to open a new stream to the named site or hub, and to relay the rest of this stream over it.
     Relay(String),
-    /// Asks whether the receiver's connection to a site still works. If it does not, the receiver closes that
-    /// connection.
+    /// Asks the receiver to check its connection to a site. The receiver closes that connection if the connection is
+    /// dead.
     Challenge(Challenge),
     /// Streams site reports: first all reports that the receiver has, then each new report.
     Reports,

@@ -21,7 +21,7 @@ use tokio::time::timeout;
 use super::Wan;
 use crate::acl::is_delegated;
 
-/// The timeout for one datacenter, after which the next datacenter is tried.
+/// How long to wait for a response from one datacenter before trying the next datacenter.
 const PER_DATACENTER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The maximum number of instances used from one remote response.
@@ -32,8 +32,8 @@ const INSTANCES_MAX: usize = 4_096;
 pub struct FailoverResult {
     /// The last datacenter that responded.
     pub datacenter: Option<String>,
-    /// The instances of that datacenter, in the format of `/v1/health/service`; empty if no datacenter has any
-    /// instances.
+    /// The instances that `datacenter` returned, in the format of `/v1/health/service`. The list is empty if none of
+    /// the failover datacenters has an instance.
     pub instances: Vec<Value>,
     /// The number of datacenters tried.
     pub failovers: usize,
@@ -120,8 +120,8 @@ impl Wan {
             if self.settings.wan_addresses {
                 (one.node, one.service) = (one.node.at_wan_address(), one.service.at_wan_address());
             }
-            // Use the instance's address, because a peer's node names do not resolve in this datacenter. Names derived
-            // from addresses do resolve.
+            // Put the instance's address into the service record, because DNS in this datacenter cannot resolve a
+            // peer's node names. It can resolve names that are derived from addresses.
             let address = one.address().to_owned();
             Arc::make_mut(&mut one.service).address = address;
         }

@@ -147,7 +147,7 @@ where
     Ok(result.inspect_err(|error| uplink.close(&error.to_string())).map(|remote| (remote, uplink)))
 }
 
-/// The authenticated end of an outbound connection.
+/// The authenticated remote end of an outbound connection.
 pub(super) struct OutboundPeer {
     pub server: Server,
     /// The remote server's CA, if that CA is trusted only because of the invitation.
@@ -236,7 +236,7 @@ fn handshake_timeout_error() -> ConnectError {
     ConnectError::Failed("timed out waiting for the WAN handshake".to_owned())
 }
 
-/// The authenticated end of an inbound connection.
+/// The authenticated remote end of an inbound connection.
 pub(super) enum InboundPeer {
     /// A member of the pool, and its cluster ID.
     Server(Box<Server>, Option<u128>),

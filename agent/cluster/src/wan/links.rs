@@ -238,7 +238,8 @@ impl Links {
         self.lock_open_links().values().flatten().any(matches)
     }
 
-    /// Whether another server of `server`'s datacenter is connected with a different cluster ID.
+    /// Whether a different server from the same datacenter as `server` has an open inbound connection with a cluster ID
+    /// other than `cluster`.
     pub(crate) fn has_cluster_id_conflict(&self, server: &Server, cluster: u128) -> bool {
         let conflicts = |link: &Link| {
             link.datacenter == server.datacenter

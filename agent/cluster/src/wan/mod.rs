@@ -20,11 +20,11 @@
 //! peers.rs             connections to cluster peers
 //! ```
 //!
-//! A request lists its whole route of at most four hops, so it cannot loop. Each gossip message has its own stream, so
-//! packet loss delays a probe but does not fail it. On a lossy connection, a read is sent again after one round trip. A
-//! write that may have been applied is never retried. While a connection is in use, the dialing side sends a packet
-//! every second. The reason is that after an address change, a NAT blocks inbound packets until it has seen an outbound
-//! packet.
+//! Each request lists its whole route of at most four hops, so a request cannot loop. Each gossip message has its own
+//! stream, so packet loss delays a probe but does not make the probe fail. On a lossy connection, a read request is
+//! sent again after one round trip. A write that may have been applied is never retried. While a connection is in use,
+//! the dialing side sends a packet every second. These packets are needed after an address change, because a NAT blocks
+//! inbound packets until it has seen an outbound packet.
 //!
 //! The federation rules are in [`agent_core::wan`]. The WAN port stays closed, and this module uses almost no memory,
 //! until federation or peering is configured.
@@ -180,7 +180,7 @@ pub struct Wan {
     /// The last responses of cluster peers.
     pub peer_cache: StaleResponses,
     cache: Arc<SharedRemoteCache>,
-    /// The replicated state, which is set right after `fleet`.
+    /// The replicated state. This field is set right after the `fleet` field.
     store: OnceLock<Arc<Store>>,
     joins: mpsc::Sender<JoinRequest>,
     to_join: Mutex<Option<mpsc::Receiver<JoinRequest>>>,

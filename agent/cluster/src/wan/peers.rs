@@ -4,9 +4,9 @@
 //! A peer is not a member of the WAN pool and learns nothing about the pool. A request from a peer has only that peer's
 //! permissions, and a peer's CA authenticates only that peer's servers.
 //!
-//! A server that was restored on an empty disk cannot reset its former connections, so those connections become
-//! unresponsive. However, a connection may also be unresponsive because of a short outage. An unresponsive connection
-//! therefore stays open until it times out, while requests use a newer connection.
+//! A server that was restored onto an empty disk cannot reset its former connections, so those connections become
+//! unresponsive. However, a short outage has the same symptom. An unresponsive connection is therefore kept open until
+//! it times out, and requests use a newer connection in the meantime.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -110,7 +110,8 @@ struct PeerConnection {
 }
 
 impl PeerConnection {
-    /// Records the count of received bytes and sends a keep-alive, to test whether the peer still has this connection.
+    /// Records the number of bytes received so far and sends a keep-alive, to test whether the connection is still open
+    /// at the peer's end.
     fn send_liveness_probe(&mut self) {
         self.received_before_newer = Some(self.uplink.traffic_counters().bytes_received);
         self.uplink.send_keep_alive();
@@ -476,7 +477,8 @@ pub enum RedeemError {
 }
 
 impl Wan {
-    /// Redeems a peering token and returns the peer's description of itself. `from` is the local ID of the peering.
+    /// Redeems a peering token and returns the peer's description of itself. `from` is the ID of the peering in this
+    /// cluster.
     ///
     /// # Errors
     /// No server of the peer responds or accepts the token.

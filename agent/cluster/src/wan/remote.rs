@@ -34,13 +34,13 @@ const SERVERS_TRIED_MAX: usize = 4;
 /// The time limit for a read that does not block.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The time limit for a read that does not block, if a cached response is available.
+/// The time limit for a non-blocking read when a cached response is available.
 const READ_TIMEOUT_WITH_CACHE: Duration = Duration::from_secs(2);
 
 /// The time limit for a DNS query. Resolvers give up after a few seconds.
 const DNS_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The delay, in addition to the round-trip time, before a read is resent.
+/// How long to wait beyond the round-trip time before a read request is sent again.
 const HEDGE_DELAY_MIN: Duration = Duration::from_millis(20);
 
 /// How long a request waits for a route.

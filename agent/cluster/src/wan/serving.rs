@@ -60,8 +60,8 @@ pub(super) async fn serve(links: Arc<Links>, uplink: Uplink, peer: Option<Arc<st
                 tracing::debug!(%error, "could not serve a WAN request");
             }
         });
-        // Raise the stream limit before it is reached, because it takes the requester a round trip to learn that a
-        // stream has closed.
+        // Raise the stream limit before the requester reaches it, because the requester needs a round trip to learn
+        // that a stream has closed.
         let streams_max = requests_max + uplink.open_tunnel_count();
         if streams.len() * 4 > allowed as usize && allowed < streams_max {
             allowed = (allowed * 2).min(streams_max);
@@ -103,8 +103,8 @@ async fn serve_request(
                 biased;
                 // The requester has canceled the request.
                 () = until_closed(&mut from) => {}
-                // Box the response, because this variable takes space in the task's future even while the request
-                // blocks.
+                // Box the response, because the `response` variable takes up space in the task's future even while the
+                // request is still blocked.
                 response = async { Box::new(responding.await) } => {
                     Box::pin(respond(&mut to, response)).await.map_err(io_error_text)?;
                 }

@@ -13,8 +13,8 @@ use super::admission::{CA_WRITE_RETRY_DELAY, local_server};
 use super::links::Links;
 use super::trust::verify_against_pinned_ca;
 
-/// Waits until the certificate of the connected server of `datacenter` is no longer accepted. Returns the reason for
-/// closing the connection.
+/// Waits until the remote server's certificate is no longer accepted. `datacenter` is that server's datacenter. Returns
+/// the reason for closing the connection.
 pub(super) async fn wait_until_certificate_rejected(links: &Links, uplink: &Uplink, datacenter: &str) -> String {
     let tls = &links.deps.tls;
     let has_own_ca = stored_ca_if_issuer(links, uplink, datacenter).is_some() || tls.check_peer(&uplink.chain).is_err();

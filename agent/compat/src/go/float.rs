@@ -11,7 +11,8 @@ pub enum Notation {
     Shorter,
 }
 
-/// The maximum precision passed to the standard library. In any `f64`, all fractional digits beyond this many are zero.
+/// The maximum precision that is passed to the standard library. No `f64` has a nonzero digit beyond this many decimal
+/// places.
 const DIGITS_MAX: usize = 1_100;
 
 /// Formats a number with `precision` fractional digits (significant digits for [`Notation::Shorter`]). Without a

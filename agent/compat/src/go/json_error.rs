@@ -47,8 +47,8 @@ pub fn json_type_error(value: &Value, go_type: &str) -> String {
 /// Returns Go's message for a field of the wrong type. `field` includes its struct type, as in `Entry.flags`.
 #[must_use]
 pub fn format_json_field_error(value: &Value, field: &str, go_type: &str) -> String {
-    // Show the number in the message, because an integer field rejects a number only if that particular value does not
-    // fit.
+    // If an integer field rejects a number, include the number in the message, because the problem is the value and not
+    // its JSON type.
     let digits = match value {
         Value::Number(number) if matches!(go_type, "int" | "int64" | "uint" | "uint64") => format!(" {number}"),
         _ => String::new(),

@@ -167,7 +167,7 @@ impl ParsedTimeFields {
                 }
                 let sign = if text.starts_with('-') { -1 } else { 1 };
                 let mut rest = text.strip_prefix(['+', '-'])?;
-                // The length of the next offset field's unit, in seconds. The fields are hours, then minutes, then
+                // The number of seconds per unit of the offset's next field. The fields are hours, then minutes, then
                 // seconds.
                 let mut unit = 3_600;
                 for _ in written[1..].split(':').flat_map(|digits| digits.as_bytes().chunks(2)) {

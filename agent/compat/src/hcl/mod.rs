@@ -4,9 +4,9 @@
 //! attributes on one line, quoted keys and octal numbers. This module handles only syntax; the caller interprets the
 //! keys.
 //!
-//! A block becomes an object, and each label adds a level: `service "web" {}` is `{"service": {"web": {}}}`. A repeated
-//! key becomes an array if its values are objects or arrays; otherwise the last value wins. A caller that expects one
-//! object should also accept an array that contains one object.
+//! A block becomes an object, and each label adds a level: `service "web" {}` is `{"service": {"web": {}}}`. The values
+//! of a repeated key are merged into an array if they are objects or arrays; otherwise the last value wins. A caller
+//! that expects one object should also accept an array that contains one object.
 
 mod lexer;
 pub mod outline;

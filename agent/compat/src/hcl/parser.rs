@@ -138,7 +138,8 @@ impl Parser<'_> {
     }
 }
 
-/// Inserts a field. A repeated key becomes an array if both values are objects or arrays.
+/// Inserts a field. If the key already exists and both values are objects or arrays, merges the two values into one
+/// array.
 pub(super) fn insert_or_merge_field(members: &mut Map<String, Value>, key: String, value: Value) {
     let Some(present) = members.get_mut(&key) else {
         members.insert(key, value);

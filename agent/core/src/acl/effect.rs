@@ -1,5 +1,5 @@
-//! Authorizes a write by its effect: the token needs write access to the old and the new owner of every record that
-//! changes.
+//! Authorizes a write based on its effect. For every record that changes, the token needs write access to both the
+//! record's old owner and its new owner.
 //!
 //! A service instance is owned by its service name. A check is owned by its service, or by its node if the check has no
 //! service. A service ID or check ID grants no permissions. Anti-entropy and the catalog, transaction and agent
@@ -231,9 +231,9 @@ impl<'a> WriteAuthorizer<'a> {
         }
     }
 
-    /// Authorizes the use of a check ID. The ID of a built-in check has an owner even if the check does not exist.
-    /// `included` is the ID of the service, if any, that is being registered together with the check and has already
-    /// been authorized.
+    /// Authorizes the use of a check ID. The ID of a built-in check belongs to a node or a service even if the check
+    /// does not exist. If an already authorized service is being registered together with the check, `included` is that
+    /// service's ID.
     fn authorize_check_id(&self, records: NodeRecords<'_>, id: &str, included: Option<&str>) -> Decision {
         self.authorize_existing_check(records, id)?;
         match id.strip_prefix(SERVICE_MAINTENANCE_PREFIX) {
@@ -251,7 +251,8 @@ impl<'a> WriteAuthorizer<'a> {
         records.service(id).map_or(Ok(()), |service| self.require_service_name_write(records, &service.name))
     }
 
-    /// Requires write access to the service of the instance `service_id`, or to the node if there is no such instance.
+    /// Requires write access to the service name of the instance whose ID is `service_id`. If there is no such
+    /// instance, requires write access to the node.
     fn require_service_or_node_write(&self, records: NodeRecords<'_>, service_id: &str) -> Decision {
         self.require_service_name_write(records, records.service(service_id).map_or("", |service| &service.name))
     }

@@ -1,4 +1,4 @@
-//! Decides whether ACLs are enforced in a datacenter that has them enabled.
+//! Decides whether ACLs are enforced in a datacenter that has ACLs enabled.
 //!
 //! ACLs are enforced, with one exception. Up to version 0.6, if ACLs were enabled in a datacenter that already had
 //! data, the datacenter stayed open (did not enforce ACLs) until it was bootstrapped. An upgrade must not lock out the
@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn acls_stay_unenforced_only_if_they_were_unenforced_before_the_upgrade() {
+    fn an_upgrade_leaves_acls_unenforced_until_bootstrap_if_the_datacenter_has_acls_and_data() {
         for (level, has_data, expected) in [(ACLS, true, true), (ACLS, false, false), (TLS, true, false)] {
             let mut state = State::default();
             apply_command(&mut state, |state| raise_level_command(state, level));

@@ -18,7 +18,7 @@ pub use error::{ClaimError, JwtError, SettingsError};
 /// The maximum token size in bytes.
 const TOKEN_BYTES_MAX: usize = 16 << 10;
 
-/// The default lifetime, in seconds, of a token that has only a start time or only an expiration time.
+/// The default lifetime, in seconds, that is assumed when a token lacks either its start time or its expiration time.
 const DEFAULT_LIFETIME_S: u64 = 150;
 
 /// The default tolerance for the issuer's clock skew, in seconds.
@@ -318,8 +318,8 @@ fn leeway_s(settings: &Map<String, Value>, name: &str, usual_s: u64) -> Result<u
     }
 }
 
-/// Builds an identity from the mapped claims. A claim of the wrong type is an error, because dropping the claim could
-/// satisfy a negative selector.
+/// Builds an identity from the mapped claims. A claim of the wrong type is an error, because ignoring the claim could
+/// make a negated selector match.
 fn identity_from_claims(claims: &Value, settings: &Map<String, Value>) -> Result<Identity, JwtError> {
     let claim = |path: &str| if path.starts_with('/') { claims.pointer(path) } else { claims.get(path) };
     let mapped = |setting: &str| {

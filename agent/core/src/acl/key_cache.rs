@@ -20,7 +20,7 @@ pub(crate) const STALE_KEYS_AGE_MAX: Duration = Duration::from_secs(24 * 60 * 60
 /// The time between fetches that bring no new keys.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
-/// The maximum time that the verification of a token waits for the backoff to end.
+/// The maximum time to wait for the backoff to end while verifying a token.
 const BACKOFF_WAIT_MAX: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, Debug)]
@@ -68,8 +68,8 @@ impl KeyCache {
         self.last.is_some_and(|last| last.has_failed)
     }
 
-    /// Returns when to fetch keys after the fresh keys have failed to verify a token. `None` means that the token must
-    /// be verified without a fetch. `arrived` is the token's arrival time.
+    /// Returns the time at which to fetch keys, for a token that the fresh keys could not verify. `None` means that the
+    /// token must be verified without a fetch. `arrived` is the token's arrival time.
     #[must_use]
     pub fn next_fetch_time(&self, arrived: Instant, now: Instant) -> Option<Instant> {
         let Some(last) = self.last else { return Some(now) };
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn logins_share_a_key_fetch_only_if_its_result_is_recent_enough() {
+    fn a_login_reuses_the_result_of_a_key_fetch_only_if_the_fetch_is_recent_enough() {
         let mut cache = KeyCache::new(FRESH_KEYS_AGE_MAX);
         cache.record_fetch(instant_at_seconds(10), instant_at_seconds(12), key_set_of_issuer("a"));
         assert_eq!(cache.next_fetch_time(instant_at_seconds(9), instant_at_seconds(12)), None);

@@ -240,7 +240,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_verifies_a_signature_only_if_its_id_usage_and_algorithm_match() {
+    fn a_key_verifies_a_signature_only_if_the_key_id_and_usage_and_algorithm_all_match() {
         let pair = Ed25519KeyPair::from_seed_unchecked(&[7; 32]).unwrap();
         let signature = pair.sign(b"message");
         let x = URL_SAFE_NO_PAD.encode(pair.public_key());

@@ -20,7 +20,7 @@ pub struct ApiServer {
     pub url: String,
     /// The CAs to trust, in PEM format; empty for the system's CAs.
     pub ca_pem: String,
-    /// The token that authorizes the requests of lictor's servers to the API server.
+    /// The token that lictor's servers use to authenticate to the API server.
     pub token: String,
 }
 

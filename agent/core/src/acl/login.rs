@@ -24,7 +24,7 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// The selectors that binding rules may use for this identity.
+    /// Returns the record kind that determines which selectors a binding rule may use for this identity.
     #[must_use]
     pub fn selector_record_kind(&self) -> RecordKind {
         if self.service_account.is_some() { RecordKind::KubernetesLogin } else { RecordKind::Login }

@@ -257,8 +257,8 @@ impl Record {
     #[must_use]
     pub fn by_name(state: &State, collection: Collection, name: &str) -> Option<Record> {
         let document = state.document_named(collection, name).value;
-        // Match a built-in record by its original name only if no version of the record is stored, because a stored
-        // version may have been renamed.
+        // A built-in record may have been renamed if it is stored as a document. Therefore, match its original name
+        // only if there is no such document.
         let built_in = || {
             let record = BuiltIn::in_collection(collection).find(|built_in| built_in.name == name)?.record();
             state.document(collection, &record.id).value.is_none().then_some(record)

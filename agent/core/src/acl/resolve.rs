@@ -302,8 +302,8 @@ mod tests {
         let mut state = State::default();
         let built_in = Record::by_id(&state, Collection::AclPolicy, MANAGEMENT_POLICY_ID).expect("it is built in");
         let mut read = parse(built_in.string_field("Rules"), RuleSyntax::Current).expect("they are right");
-        // The policy text has no rules of the kinds below, so add such rules for the comparison. The policy's other
-        // rules imply these permissions, unless another policy of the token has a narrower rule.
+        // The text of the management policy omits the 4 rule kinds below, so add them before the comparison. The rules
+        // in the text already imply these 4 permissions, unless the token has another policy with a narrower rule.
         read.extend(
             [Kind::Mesh, Kind::Peering, Kind::Fleet, Kind::Rollout].map(|kind| Rule::exact(kind, "", Grant::Write)),
         );

@@ -100,7 +100,7 @@ impl Permissions {
         names.flat_map(|name| [format!("{name}\0"), name]).all(|name| self.allows(access, resource(&name)))
     }
 
-    /// Whether there is a rule of this kind. Such a rule disables the fallback that applies when the kind has no rule.
+    /// Whether there is a rule of this kind. If there is, the fallback for a kind without rules does not apply.
     #[must_use]
     pub fn has_rule(&self, kind: Kind) -> bool {
         self.written.entries().any(|(known, ..)| *known == kind)
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn service_and_node_rules_ignore_case_only_when_they_restrict_access() {
+    fn only_restrictive_service_and_node_rules_are_case_insensitive() {
         let text = r#"service_prefix "" { policy = "write" intentions = "write" }
             service "db" { policy = "deny" }
             service_prefix "Pay" { policy = "read" }
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn writing_a_key_prefix_requires_write_access_to_every_key_under_it() {
+    fn a_write_to_a_key_prefix_requires_write_access_to_every_key_under_the_prefix() {
         for (narrower, expected) in [
             (r#"key "a/" { policy = "read" }"#, false),
             (r#"key "a/b" { policy = "read" }"#, false),

@@ -60,7 +60,7 @@ impl RuleTable {
         }
     }
 
-    /// Authorizes access to a service's intentions by the most specific service rule.
+    /// Whether `access` to a service's intentions is allowed. The most specific rule that matches the service decides.
     fn allows_intention(&self, access: Access, service: &str) -> bool {
         if service == "*" {
             return self.allows_wildcard_intention(access);

@@ -1,5 +1,5 @@
-//! The alert source for health checks. Each check in the catalog is one subject, which is the unit that an alert is
-//! raised for.
+//! The alert source for health checks. An alert is raised for one subject, and this source treats each check in the
+//! catalog as a separate subject.
 //!
 //! An unreachable node raises only one alert, through its `serfHealth` check. That check represents all selected checks
 //! of the node. The node's other checks are silenced, because their results are stale. Maintenance mode silences the
@@ -115,9 +115,10 @@ impl CheckSource {
         }
     }
 
-    /// Returns the condition of an unreachable node. Applies the filter to each of the node's checks as if the check
-    /// were critical. The node is failing if a check matches and is not in maintenance mode. Appends the services of
-    /// those checks to `output`.
+    /// Returns the alert condition of an unreachable node. Applies the filter to each of the node's checks as if the
+    /// check were critical. The condition is `Failing` if at least one check matches the filter and is not in
+    /// maintenance mode. In that case, appends the service names of those checks to `output`. At most
+    /// `LISTED_SERVICES_MAX` names are listed, followed by the number of remaining names.
     fn unreachable_node_condition(&self, state: &State, node: &str, output: &mut String) -> Condition {
         let is_selected = |check: &&Check| {
             !is_maintenance(&check.id)

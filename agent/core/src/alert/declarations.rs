@@ -62,7 +62,7 @@ pub(crate) fn servers_by_notifier(state: &State) -> BTreeMap<String, Vec<String>
     found
 }
 
-/// The write that records a server's notifiers; `None` if they are recorded already.
+/// Returns the write that records a server's notifiers, or `None` if they are already recorded.
 pub fn declare_notifiers_op(state: &State, id: &str, node: &str, notifiers: BTreeSet<String>) -> Option<DocumentOp> {
     let (mut content, index) = read_declarations(state);
     if notifiers.is_empty() {
@@ -80,7 +80,8 @@ pub fn declare_notifiers_op(state: &State, id: &str, node: &str, notifiers: BTre
     Some(declarations_write_op(&content, index))
 }
 
-/// Returns the alert documents to store when the backup `saved` is restored over the running cluster's state `live`.
+/// Returns the alert documents to store when a backup is restored into a running cluster. `saved` is the state in the
+/// backup, and `live` is the state of the running cluster.
 ///
 /// A notifier that has state in the running cluster keeps that state, because the notifier's receiver has already seen
 /// the running cluster's messages. Any other notifier takes its state from the backup, as it would on a replacement

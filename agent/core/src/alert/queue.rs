@@ -7,7 +7,8 @@
 //! | `message/NAME/SEQUENCE` | A [`QueuedMessage`] |
 //!
 //! Every `Batch` is a check-and-set on the `queue/NAME` document. A message therefore cannot be queued twice, even if a
-//! former leader writes, or a write with an unknown outcome is retried. Messages are removed only from the front.
+//! former leader is still writing or if a write is retried because its outcome is unknown. Messages are removed only
+//! from the front of the queue.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -197,8 +198,8 @@ impl<'a> Batch<'a> {
         self.length += 1;
     }
 
-    /// Returns the batch's operations, which also store `dropped` as the new count of dropped messages. If the batch
-    /// has no message and `saves_count` is false, returns no operations.
+    /// Returns the batch's operations, including one that stores `dropped` as the new count of dropped messages. If the
+    /// batch has no message and `saves_count` is false, returns no operations.
     pub(super) fn finish(mut self, dropped: u64, saves_count: bool) -> Vec<DocumentOp> {
         if !self.ops.is_empty() || saves_count {
             self.header.known.dropped = dropped;

@@ -22,8 +22,8 @@ pub(super) const BATCH_ALERTS_MAX: usize = 16;
 
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
 
-/// The backoff between rounds while the plugin has not returned an interval yet. The first round can fail because the
-/// plugin is still loading.
+/// The backoff between rounds until the plugin has returned a repeat interval. The backoff is needed because the first
+/// round can fail while the plugin is still loading.
 const BACKOFF: Backoff = Backoff::new(INTERVAL_MIN, Duration::from_secs(60));
 
 /// The delay before the next round if the plugin has declined to repeat alerts. The plugin is asked again because it

@@ -12,8 +12,8 @@ use crate::plugin::tls::PluginTls;
 use crate::secret::HIDDEN;
 use crate::state::tables::Check;
 
-/// Config values of at least this length are always redacted. Shorter values may also occur in ordinary words, so they
-/// are redacted only if their key indicates a credential.
+/// The length from which a config value is treated as a secret and redacted. A shorter value may also occur in ordinary
+/// words, so it is redacted only if its key indicates a credential.
 const REDACTED_VALUE_BYTES_MIN: usize = 6;
 
 /// The notifiers of one server, by name.

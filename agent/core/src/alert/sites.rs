@@ -1,7 +1,8 @@
 //! The alert sources of a hub: offline sites, unhealthy sites, traffic and rollouts.
 //!
 //! Each pass over the sites lists the subjects that are failing or silenced. Every other subject is treated as clear.
-//! An open alert from an earlier leader or version is therefore resolved if no source reports its subject.
+//! Therefore, if an earlier leader or version left an alert open and no source reports the alert's subject, the alert
+//! is resolved.
 //!
 //! ```text
 //! offline.rs    one alert for each offline site
@@ -41,7 +42,7 @@ const INDIVIDUAL_ALERT_RATE: Rate = Rate { per_second: 1.0 / 30.0, burst: INDIVI
 /// The maximum number of sites that can fail at the same time and still get individual alerts.
 const INDIVIDUAL_ALERTS_MAX: usize = 20;
 
-/// How often to check whether the sites in a small group can get individual alerts instead.
+/// How often to check whether a group alert with few sites can be replaced by an individual alert for each site.
 const GROUP_SPLIT_INTERVAL: Duration = Duration::from_secs(30);
 
 const FAILING: Condition = Condition::Failing(Severity::Critical);

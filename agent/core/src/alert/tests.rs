@@ -157,7 +157,7 @@ impl NotifierHarness {
 }
 
 #[test]
-fn failure_messages_wait_for_the_delay_and_recovery_messages_for_the_flap_window() {
+fn a_failure_is_reported_after_the_delay_and_a_recovery_is_reported_after_the_flap_window() {
     let mut world = NotifierHarness::with_default_settings();
     let started_ms = world.wall_ms;
     world.set_service_status("web", Critical);
@@ -369,8 +369,8 @@ fn only_the_changed_check_is_evaluated_again() {
     assert_eq!(count(&trial.state), 1);
 }
 
-/// The source finds changes by comparing persistent maps, and the comparison skips shared subtrees. If it missed a
-/// change, an alert would be lost.
+/// `CheckSource` finds changes by comparing persistent maps, and the comparison skips shared subtrees. If the
+/// comparison missed a change, an alert would be lost.
 #[test]
 fn no_change_is_missed_while_a_large_catalog_grows_and_shrinks() {
     let (mut trial, mut random) = (StateHarness::new(), SplitMix64::new(1));
@@ -483,7 +483,7 @@ proptest! {
     }
 
     #[test]
-    fn the_receiver_learns_the_final_status_despite_outages_full_queues_and_elections(
+    fn the_receiver_learns_the_final_status_despite_outages_and_full_queues_and_elections(
         steps in prop::collection::vec((0..5_u8, any_status(), 0..200_u64, 0..10_u8), 1..80),
     ) {
         let mut world = NotifierHarness::new("", 10, 2);

@@ -11,8 +11,8 @@ use super::identity::{Name, Principal};
 use crate::acl::rights::Permissions;
 use crate::acl::{Access, Resource};
 
-/// The URI that marks certificates from `auto_encrypt`. Such a certificate cannot authorize its own renewal, because
-/// the agent could then keep renewing it after its ACL token has become invalid.
+/// The URI that marks certificates from `auto_encrypt`. Such a certificate cannot authorize its own renewal. Otherwise,
+/// an agent could keep renewing the certificate after the agent's ACL token has become invalid.
 pub const AUTO_ENCRYPT_URI: &str = "lictor:auto-encrypt";
 
 /// Why an agent may not get the certificate that it requested.
@@ -30,7 +30,7 @@ pub enum EligibilityError {
     /// The agent has no credential, and `auto_encrypt` is disabled.
     #[error("an agent needs an invitation to get a certificate: run `lictor invite` on a cluster member")]
     NeedsInvitation,
-    /// The agent's token cannot write this node.
+    /// The agent's token lacks `node:write` on the requested node name.
     #[error(
         "Permission denied: auto_encrypt requires node:write on {0:?}; set acl.tokens.agent to a token with that \
          permission"
@@ -81,8 +81,8 @@ impl IssuingPolicy<'_> {
         server_names: impl IntoIterator<Item = &'a str>,
     ) -> Result<(), EligibilityError> {
         check_node_name(node)?;
-        // Always require an invitation from a server. A server never sends a certificate request for a renewal, because
-        // it renews its own certificate.
+        // A request for a server certificate always needs an invitation. Renewals need no exception, because a server
+        // renews its own certificate without sending a request.
         if is_server && !has_invitation {
             return Err(EligibilityError::ServerNeedsInvitation);
         }

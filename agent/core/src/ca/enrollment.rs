@@ -208,7 +208,8 @@ impl State {
         self.hubs().next().is_some() || self.may_be_dialed_over_wan(now_ms)
     }
 
-    /// Whether a remote cluster may dial this datacenter. Hubs do not count, because a hub never dials its sites.
+    /// Whether a remote cluster may dial this datacenter. If this datacenter is a site, its hub does not count as such
+    /// a cluster, because a hub never dials its sites.
     pub fn may_be_dialed_over_wan(&self, now_ms: UnixMs) -> bool {
         let is_for_site = |document: &Arc<Document>| {
             Content::<StoredInvitation>::parse(&document.text)
@@ -300,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn a_datacenter_invitation_is_valid_for_all_its_servers_but_not_for_an_agent() {
+    fn a_datacenter_invitation_can_be_reused_with_the_same_ca_but_is_not_valid_for_an_agent() {
         let (theirs, other) = (Digest::of(b"their authority"), Digest::of(b"another authority"));
         let for_site = StoredInvitation { site: true, ..stored_invitation() };
         let used = for_site.redeem_for_datacenter(SECRET, theirs, 1000).unwrap().expect("it is used now");

@@ -7,7 +7,8 @@ use std::fmt;
 
 use agent_compat::go::{escape_path, unescape_path};
 
-/// The labels below the domain that select a kind of DNS lookup.
+/// The DNS labels that select a kind of lookup when they come directly before the domain, such as `service` in
+/// `web.service.consul`.
 const LOOKUP_LABELS: [&str; 8] = ["service", "node", "query", "connect", "virtual", "ingress", "addr", "peer"];
 
 /// A name that a certificate is valid for (a "subject alternative name").
@@ -97,9 +98,9 @@ impl Principal {
         found
     }
 
-    /// Returns the identity of an RPC caller with a verified certificate. A certificate that names no agent, such as a
-    /// certificate for a hostname, identifies a client agent of this datacenter. The certificate of a mesh service is
-    /// anonymous.
+    /// Returns the identity of an RPC caller with a verified certificate. If the certificate names no agent (for
+    /// example, it names only a hostname), the caller is treated as a client agent of this datacenter. However, a
+    /// caller with the certificate of a mesh service is treated as anonymous.
     pub fn of_caller<'a>(
         names: impl Iterator<Item = Name<'a>> + Clone,
         domain: &str,
@@ -145,8 +146,8 @@ impl Principal {
     }
 }
 
-/// Whether `who` is authorized for the operation `asks`. The rules apply to a server that is in `our_datacenter` and
-/// requires certificates.
+/// Whether the caller `who` is authorized for the operation `asks`. This function assumes that the server that receives
+/// the request is in `our_datacenter` and requires certificates.
 pub fn is_rpc_authorized(who: &Principal, asks: RpcOperation<'_>, our_datacenter: &str) -> bool {
     match (who, asks) {
         (Principal::Anonymous, RpcOperation::Query | RpcOperation::Records { .. } | RpcOperation::Raft) => false,
@@ -193,7 +194,7 @@ fn principal_from_dns_name(name: &str, domain: &str) -> Option<Principal> {
 
 fn principal_from_uri(uri: &str, domain: &str) -> Option<Principal> {
     let (trust_domain, path) = uri.strip_prefix("spiffe://")?.split_once('/')?;
-    // Consul's built-in CA prefixes the domain with its cluster ID.
+    // Also accept a subdomain of `domain`, because Consul's built-in CA prefixes the domain with its cluster ID.
     if !eq_ignoring_case(trust_domain, domain.trim_end_matches('.')) && strip_domain(trust_domain, domain).is_none() {
         return None;
     }

@@ -30,7 +30,8 @@ pub const SERVERS_MAX: usize = 5;
 
 /// Whether a join address is meant as an invitation, even if it is malformed. Such an address must never be logged.
 pub fn looks_like_invitation(text: &str) -> bool {
-    // A host name may also end in "invitation", but then the colon is followed by a port instead of a secret.
+    // Exclude a host name that ends in "invitation". In that case, the text after the colon is a port instead of a
+    // secret.
     let is_secret = |(_, rest): (&str, &str)| rest.trim().parse::<u16>().is_err();
     text.to_ascii_lowercase().split_once("invitation:").is_some_and(is_secret)
 }

@@ -114,8 +114,8 @@ impl State {
     pub fn check_node_key(&self, presented: NodeKey<'_>, issuer: IssuerTrust) -> Result<(), CertificateRejection> {
         let NodeKey { node, is_server, key } = presented;
         let record = load(self, node).content.known;
-        // A revocation applies to a server only if the server is also expelled. Version 0.7 could store a revocation
-        // for a server's name while that server kept working.
+        // Reject a revoked server only if it is also expelled, because version 0.7 could store a revocation for the
+        // name of a server that kept working.
         if self.is_expelled(node) || !is_server && self.is_revoked(node) {
             return Err(CertificateRejection::Revoked);
         }
@@ -224,8 +224,8 @@ pub fn certificate_issuance_ops(
     let change = |record: &mut NodeKeys| {
         (record.server, record.keys, record.ca) = (node.is_server, keys, ca.fingerprint());
     };
-    // Make the write fail if the CA has changed since this check, because a rotation may withdraw the CA of the earlier
-    // certificate.
+    // Make the write fail if the signing CA has changed since this request was checked, because a rotation may withdraw
+    // the CA that issued the node's earlier certificate.
     let (collection, id) = (Collection::Authority, SIGNING_CA_DOCUMENT_ID.to_owned());
     let same_ca = DocumentOp::Expect { index: state.document(collection, &id).index, collection, id };
     Ok(update(state, node.node, change).map(|op| vec![op, same_ca]).unwrap_or_default())
@@ -237,8 +237,8 @@ pub fn record_own_key(state: &State, node: &str, key: Digest) -> Option<Document
     update(state, node, |record| (record.server, record.keys, record.ca) = (true, vec![key], ca.fingerprint()))
 }
 
-/// Returns the operations that revoke and expel a node. If `has_ca_key` is true, the node stays recorded as a server,
-/// so that the revocation can be repeated if it is interrupted before the CA is replaced.
+/// Returns the operations that revoke and expel a node. If `has_ca_key` is true, the node stays recorded as a server.
+/// This allows the revocation to be repeated if it is interrupted before the CA has been replaced.
 pub fn expel_node(state: &State, node: &str, has_ca_key: bool) -> Vec<DocumentOp> {
     let Record { mut content, index } = load(state, node);
     content.known = NodeKeys { server: has_ca_key, ..NodeKeys::default() };

@@ -36,7 +36,8 @@ impl ValidityPeriod {
     }
 
     /// Returns the time until a newly issued certificate is due for renewal. The delay is based on the remaining
-    /// validity. Otherwise, a client whose clock is ahead of the server's would renew every new certificate at once.
+    /// validity rather than on the certificate's age. If it were based on the age, a client whose clock is ahead of the
+    /// server's would renew every new certificate at once.
     pub fn delay_after_renewal(self, now_ms: UnixMs, random: u64) -> Duration {
         jittered_half(self.lifetime().min(self.remaining(now_ms)), random)
     }
@@ -79,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stored_certificate_is_renewed_at_half_its_lifetime_or_at_once_if_invalid() {
+    fn a_stored_certificate_is_renewed_near_mid_lifetime_or_immediately_if_it_is_invalid() {
         let delays =
             [0, 999, 1000, 1040, 1060, 2000].map(|hour| as_hours(PERIOD.renewal_delay_at_startup(hour * HOUR_MS, 0)));
         assert_eq!(delays, [0.0, 45.0, 45.0, 5.0, 0.0, 0.0]);

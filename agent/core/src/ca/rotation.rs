@@ -1,8 +1,8 @@
 //! Replaces the built-in CA, and keeps the record of the former CAs.
 //!
 //! Every former CA cross-signs the current CA, so an agent, a site or an invitation that pins a former CA still accepts
-//! the servers. The servers stop trusting a former CA after a grace period, except for the keys in
-//! [`super::node_keys`].
+//! the servers' certificates. After a grace period, the servers reject a certificate from a former CA, unless the
+//! certificate's key is recorded in [`super::node_keys`].
 
 use std::collections::BTreeSet;
 
@@ -78,7 +78,8 @@ impl AgentCa {
 /// The nodes, sites and invitations that still depend on a former CA. They are locked out if the CA is removed.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Dependents {
-    /// The nodes whose latest certificate comes from the CA, and the client agents at sites that pin the CA.
+    /// The nodes whose latest certificate comes from the former CA. Also includes each client agent that runs at a site
+    /// and pins the former CA.
     pub nodes: Vec<String>,
     /// The offline sites that may not have connected since the CA was replaced.
     pub sites: Vec<String>,
@@ -147,7 +148,8 @@ impl State {
         Some(self.agent_ca()?.fingerprint())
     }
 
-    /// Returns the users of a former CA. `is_connected` says whether a site is connected now.
+    /// Returns the nodes, sites and invitations that still depend on a former CA. `is_connected` returns whether a site
+    /// is currently connected.
     pub fn dependents_of(&self, former: &FormerCa, now_ms: UnixMs, is_connected: &dyn Fn(&str) -> bool) -> Dependents {
         // Include a site whose `offline_since_ms` is unset, because it may also have missed the rotation. The hub does
         // not set that field until the site has been offline for some minutes.
@@ -182,8 +184,8 @@ pub fn check_rotation(state: &State) -> Result<(), RotationError> {
     if former_ca_documents(state).count() >= FORMER_CAS_MAX { Err(RotationError::TooMany) } else { Ok(()) }
 }
 
-/// Returns the operations that make `next` the current CA. The grace period of every former CA ends at
-/// `trusted_until_ms` at the latest. Pass zero if the keys were exposed.
+/// Returns the operations that make `next` the current CA. The grace period of every former CA ends no later than
+/// `trusted_until_ms`. Pass zero for that time if the CAs' private keys were exposed.
 ///
 /// # Errors
 /// Returns the same errors as [`check_rotation`].

@@ -78,7 +78,7 @@ fn a_certificate_from_a_withdrawn_ca_is_accepted_only_if_it_matches_the_node_rec
 }
 
 #[test]
-fn a_renewal_writes_nothing_for_an_unchanged_key_and_ca_and_can_be_retried_after_a_lost_response() {
+fn a_renewal_can_be_retried_after_a_lost_response_and_writes_nothing_for_an_unchanged_key_and_ca() {
     let (state, renewal) = (&mut state_with_admitted_node(client(1)), renewal_grant(1));
     assert_eq!(certificate_issuance_ops(state, client(1), &ca(0), renewal, 10), Ok(Vec::new()));
     for key in [2, 3] {

@@ -1,7 +1,8 @@
 //! The order in which a client agent tries the servers.
 //!
-//! Servers are discovered by gossip. Each client shuffles them independently, which spreads the load without
-//! coordination. An unresponsive server moves to the end until the next shuffle. `agent-cluster` sends the requests.
+//! Servers are discovered by gossip. Each client shuffles its server list independently, which spreads the load without
+//! coordination. An unresponsive server moves to the end of the list and stays there until the next rebalance. This
+//! module sends no requests; the `agent-cluster` crate does that.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -12,8 +13,8 @@ use crate::leader::reconcile::Presence;
 use crate::level::{self, Level};
 use crate::split_mix::mix_bits;
 
-/// How long an unresponsive server stays at the end of the list. This is also how often clients rebalance onto
-/// recovered servers. Consul rebalances every two minutes or more.
+/// How long an unresponsive server stays at the end of the list. This is also the interval at which clients rebalance,
+/// that is, return to servers that have recovered. Consul's rebalance interval is at least 2 minutes.
 pub(crate) const REBALANCE_INTERVAL: Duration = Duration::from_secs(120);
 
 /// An event that affects the server list.
@@ -61,7 +62,8 @@ struct Entry {
 }
 
 impl Entry {
-    /// The sort key: alive servers first, then cluster members, then servers that have not failed.
+    /// The sort key. It puts alive servers first. Ties are broken in favor of cluster members, and then in favor of
+    /// servers that have not failed.
     fn rank(&self) -> (bool, bool, bool, u64, SocketAddr) {
         let Entry { address, is_alive, is_member, has_failed, level: _, place } = self;
         (!is_alive, !is_member, *has_failed, *place, *address)

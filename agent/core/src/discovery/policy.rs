@@ -183,8 +183,8 @@ impl Policy {
     }
 }
 
-/// Returns the valid metadata pairs that are within the limits. Leaves capacity for the two pairs that identify the
-/// owning discoverer.
+/// Returns the valid metadata pairs that fit within the size and count limits. Two pairs of the count limit are
+/// reserved for the metadata that identifies the service's discoverer.
 fn filter_valid_metadata(found: &[(String, String)]) -> BTreeMap<String, String> {
     let (mut meta, mut bytes) = (BTreeMap::new(), 0);
     for (key, value) in found {

@@ -142,7 +142,7 @@ fn required_changes(
     changes
 }
 
-/// The inputs that remove the services of discoverers whose block no longer exists.
+/// Returns the inputs that remove a discoverer's services if its `discover` block is not in the configuration.
 pub fn undeclared_discoverer_removals(view: &LocalView, is_declared: impl Fn(&str) -> bool) -> Vec<Input> {
     let removals = view.services.iter().filter_map(|(id, local)| {
         let discoverer = owning_discoverer(local).filter(|name| !is_declared(name))?;

@@ -120,8 +120,8 @@ pub fn answer_with_size_limit(view: &View<'_>, name: &str, kind: Kind, limit: Si
     Decision::Answer(answer)
 }
 
-/// If `name` is in the alternate domain, changes the records' owner from the main domain to the alternate domain. This
-/// is needed because resolvers reject records that are not in the question's domain.
+/// If `name` is in the alternate domain, gives each record that is named after the main domain the alternate domain as
+/// its owner name. Resolvers reject records that are not in the question's domain.
 pub(super) fn rewrite_to_alt_domain(config: &DnsConfig, name: &str, answer: &mut Answer) {
     let (main, second) = (&config.domain, &config.alt_domain);
     if strip_domain(name, main).is_some() || strip_domain(name, second).is_none() {
@@ -322,8 +322,8 @@ fn add_unresolved(unresolved: &mut Vec<String>, name: String) {
     }
 }
 
-/// Sets an explicit owner name on a record from a nested lookup. The record belongs to `asked`, not to the name in the
-/// outer question.
+/// Makes `asked` the explicit owner name of a record from a nested lookup, unless the record already has an explicit
+/// owner. Otherwise the record would appear to belong to the name in the outer question.
 fn with_explicit_owner(record: Record, asked: &str) -> Record {
     match record.owner {
         Owner::Question => Record { owner: Owner::Name(asked.to_owned()), ..record },

@@ -85,7 +85,8 @@ impl Default for DnsConfig {
 }
 
 impl DnsConfig {
-    /// Returns the TTL of a service's answers in seconds: the exact match, or else the longest matching prefix.
+    /// Returns the TTL of a service's answers in seconds. Uses the TTL that is configured for the exact service name,
+    /// or else the TTL for the longest matching prefix.
     pub fn service_ttl_s(&self, service: &str) -> u32 {
         if self.service_ttl_s.is_empty() {
             return 0;

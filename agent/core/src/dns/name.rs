@@ -70,7 +70,8 @@ pub enum Question<'n> {
     },
     /// An IP address encoded in the name.
     Address(IpAddr),
-    /// An `addr` name with neither 8 nor 32 digits. The name exists but has no records.
+    /// A name of the form `HEX.addr`, where `HEX` has neither 8 digits (IPv4) nor 32 digits (IPv6). The name exists but
+    /// has no records.
     NoAddress,
     /// A reverse lookup; `None` if the reversed name is not a complete address.
     Reverse(Option<IpAddr>),
@@ -130,7 +131,8 @@ fn parse_name_in_domain(inside: &str, kind: Kind) -> Question<'_> {
     }
 }
 
-/// Parses a service lookup, in which `NAME.port` may precede the datacenter.
+/// Parses a service lookup. In `back`, the datacenter may be preceded by `NAME.port`, which selects a named port of the
+/// service.
 fn parse_service_with_port<'n>(front: &'n str, back: &'n str) -> Question<'n> {
     let mut labels = back.splitn(3, '.');
     let (port, back) = match (labels.next(), labels.next()) {

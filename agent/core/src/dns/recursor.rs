@@ -47,9 +47,9 @@ impl fmt::Display for Recursor {
 }
 
 impl Recursor {
-    /// Whether a question for `name` (lowercase, no trailing dot) may come from the system resolver while it looks up
-    /// this recursor's host name. The host name also matches if it is followed by a domain, because the system resolver
-    /// may append a search domain.
+    /// Whether a question for `name` (lowercase, no trailing dot) may be the system resolver's attempt to resolve this
+    /// recursor's host name. `name` may be the host name itself or the host name followed by a domain, because the
+    /// system resolver may append a search domain.
     pub fn may_be_lookup_of_recursor_host(&self, name: &str) -> bool {
         let Recursor::Name { host, .. } = self else { return false };
         let host = host.trim_end_matches('.').to_ascii_lowercase();
@@ -83,9 +83,9 @@ impl KnownAddresses {
         self.looked_up.is_some() && !self.in_doubt
     }
 
-    /// Returns how long a query should wait for an in-flight name lookup. The wait is at most `limit`, and is zero if
-    /// the addresses are reliable. If the addresses are still unreliable after an earlier lookup, the wait is only a
-    /// fraction of `limit`, because the system resolver may hang while other recursors could answer.
+    /// Returns how long a query should wait for an in-flight name lookup. Before the first lookup has finished, the
+    /// wait is `limit`. Afterward, the wait is zero if the known addresses are reliable. If they are in doubt, the wait
+    /// is a fraction of `limit`, because the system resolver may hang while other recursors could answer.
     pub fn lookup_timeout(&self, limit: Duration) -> Duration {
         match self.looked_up {
             None => limit,
@@ -124,7 +124,8 @@ impl KnownAddresses {
     }
 }
 
-/// Whether packets sent to `address` reach one of `listeners` on a host whose addresses are `host`.
+/// Whether packets sent to `address` reach one of the local `listeners`. `host` lists the IP addresses of the local
+/// host.
 pub fn reaches_listener(address: SocketAddr, listeners: &[SocketAddr], host: &[IpAddr]) -> bool {
     let ip = address.ip().to_canonical();
     // Packets sent to the unspecified address reach this host.
@@ -191,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn a_recursor_stays_unreliable_if_a_new_lookup_returns_the_same_address() {
+    fn a_recursor_stays_marked_as_unresponsive_if_a_new_lookup_returns_the_same_address() {
         let mut place = KnownAddresses::default();
         place.record_lookup(instant_at_second(0), Some(vec![address("10.0.0.1:53")]));
         place.record_no_response();

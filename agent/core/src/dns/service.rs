@@ -110,7 +110,7 @@ fn query_ttl_s(view: &View<'_>, query: &Query) -> u32 {
     query.ttl_s().unwrap_or_else(|| view.config.service_ttl_s(&query.service.service))
 }
 
-/// Returns the permissions of the token that is stored in a prepared query. These permissions override the client's.
+/// Returns the permissions of `token`, which is stored in a prepared query. These permissions override the client's.
 /// Returns `Some(None)` if the client's own permissions apply, and `None` if the token is unknown.
 fn query_token_permissions(view: &View<'_>, token: &str) -> Option<Option<Permissions>> {
     let Some(asker) = view.rights.filter(|asker| !token.is_empty() && !asker.is_intersection()) else {

@@ -21,7 +21,7 @@ use crate::state::tables::{Index, ServiceName, fold_case};
 /// The maximum number of shares in one answer.
 const CACHEABLE_INSTANCES_MAX: usize = 128;
 
-/// Records that a service's answer cannot be cached as per-instance records (shares). This marker is valid until the
+/// A marker for a service whose answer cannot be cached as per-instance records (shares). The marker is valid until the
 /// service changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UncacheableAnswer {
@@ -38,7 +38,8 @@ pub struct CacheableAnswer {
     pub service: ServiceName,
     /// The service's [`crate::state::tables::State::service_index`]. The shares are valid until this index changes.
     pub index: Index,
-    /// One share for each instance that has a record of the requested type.
+    /// The records that each instance adds to the answer (its share). Instances without a record of the requested type
+    /// are omitted.
     pub list: Vec<InstanceRecords>,
     /// The base answer, to which the shares are added.
     pub without: Answer,
@@ -51,7 +52,7 @@ pub struct CacheableAnswer {
 pub struct InstanceRecords {
     /// The record for the answer section.
     pub answer: Record,
-    /// The additional records. The first of them belongs to the target name that `answer` points to.
+    /// The records for the additional section. The first record describes the host name that `answer` points to.
     pub behind: Vec<Record>,
     /// The deduplication key. If several shares have the same key, a client sees only the first one.
     pub same: usize,

@@ -1,9 +1,9 @@
 //! Trims an answer to the client's size limit.
 //!
-//! Records are dropped from the end, because their order is random. An additional record is dropped too if only dropped
-//! records refer to it. As in Consul, a trimmed answer has one additional record per name. CNAMEs that precede
-//! addresses are not counted as answers. If a CNAME chain is trimmed, the client is told to retry over TCP, because an
-//! incomplete chain is useless.
+//! The records of an answer are in random order, so the excess records are dropped from the end. An additional record
+//! is also dropped if only dropped records refer to it. As in Consul, a trimmed answer has one additional record per
+//! name. CNAMEs that precede addresses do not count toward the limit on answers. If a CNAME chain is trimmed, the
+//! client is told to retry over TCP, because an incomplete chain is useless.
 
 use std::collections::BTreeMap;
 
@@ -95,7 +95,8 @@ fn keep_first_answers(answer: &Answer, count: usize) -> Answer {
     let answers = answer.answers[..count].to_vec();
     let mut additionals = Vec::new();
     for mut record in &answer.answers[..count] {
-        // Each target is removed from the map, so even a cyclic chain terminates.
+        // Follow the chain of targets. Each target is removed from the map when it is visited, so the loop ends even if
+        // the chain has a cycle.
         while let Some(next) = target_name(record).and_then(|name| behind.remove(&name.to_ascii_lowercase())) {
             additionals.push(next.clone());
             record = next;

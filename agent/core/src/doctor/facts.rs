@@ -34,8 +34,8 @@ pub struct Facts {
     pub denied_registrations: Vec<Failure>,
     /// The node update and the deregistrations that failed because the agent token lacks permission.
     pub denied_agent_updates: Vec<Failure>,
-    /// The failing services that the agent keeps out of the catalog, because ACLs prevent the agent from updating them
-    /// there.
+    /// The failing services that the agent has withdrawn from the catalog, because ACLs prevent the agent from updating
+    /// their catalog entries.
     pub withdrawn_services: Vec<String>,
     /// Whether RPC peers are authenticated with TLS.
     pub verifies_rpc: bool,
@@ -120,7 +120,7 @@ pub struct Gossip {
     pub udp_blocked: Vec<String>,
     /// The live servers whose gossip port accepts no TCP connection.
     pub tcp_blocked: Vec<String>,
-    /// The live servers that lack the datacenter's feature level. Empty on a client agent.
+    /// The live servers that do not support the datacenter's feature level. Empty on a client agent.
     pub outdated_servers: Vec<String>,
 }
 

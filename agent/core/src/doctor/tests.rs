@@ -169,7 +169,7 @@ fn a_large_outage_is_reported_as_one_problem_with_a_short_message() {
 }
 
 #[test]
-fn a_notifier_is_reported_if_it_is_failing_stuck_or_missing_on_this_server() {
+fn a_notifier_is_reported_if_it_fails_or_is_stuck_or_is_missing_on_this_server() {
     let busy = NotifierStatus {
         plugin: Some("webhook".to_owned()),
         servers: vec!["s2".to_owned()],

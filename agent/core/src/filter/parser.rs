@@ -1,8 +1,9 @@
 //! Parses a filter expression.
 //!
-//! The grammar is a PEG. A syntax error reports the furthest position reached and every token expected there. The
-//! parser therefore follows the grammar rule by rule and records each failed terminal, including those in abandoned
-//! branches. Alternatives share common prefixes, so parsing takes linear time.
+//! The grammar is a parsing expression grammar (PEG). A syntax error reports the furthest position reached and every
+//! token expected there. The parser therefore follows the grammar rule by rule and records each failed terminal,
+//! including those in abandoned branches. A prefix that several alternatives share is parsed once, so parsing takes
+//! linear time.
 //!
 //! ```text
 //! or       = and { _ "or" _ and }          not      = "not" _ not / group
@@ -99,7 +100,7 @@ struct Parser<'t> {
     /// The furthest position at which a terminal failed to match. `expected` holds the terminals that failed there.
     furthest: usize,
     expected: BTreeSet<&'static str>,
-    /// Errors raised explicitly by rules. They are reported even if another branch matches.
+    /// The errors that grammar rules raise explicitly. These errors are reported even if another branch matches.
     errors: Vec<String>,
     depth: usize,
 }
@@ -153,7 +154,8 @@ impl Parser<'_> {
                 return None;
             }
         }
-        // The word `not` may also be a selector name. If the rest does not parse, backtrack by one `not` at a time.
+        // The word `not` may also be a selector name. If the text after the last `not` does not parse, retry with that
+        // `not` as part of the operand, and continue backward one `not` at a time.
         while let Some(start) = starts.pop() {
             if let Some((mut expression, after)) = self.parse_group(start) {
                 for _ in &starts {

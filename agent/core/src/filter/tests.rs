@@ -8,7 +8,7 @@ use super::*;
 use crate::state::tables::{Check, Node, Service, Status, Weights};
 
 #[test]
-fn the_filter_gives_the_same_results_as_a_recording_of_consul() {
+fn filter_results_match_the_results_recorded_from_consul() {
     let world = RecordedCatalog::new();
     let mut family = RecordKind::Instances;
     let mut lines = include_str!("recorded.txt").lines().filter(|line| !line.starts_with('#'));

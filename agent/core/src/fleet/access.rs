@@ -78,8 +78,8 @@ pub struct ItemAuthorizer<'a> {
     pub state: &'a State,
     /// The token's permissions.
     pub token: &'a Permissions,
-    /// Returns the permissions that a service or a check with this content needs. The caller supplies this function,
-    /// because this crate cannot decode definitions.
+    /// Returns the permissions that are required by a service or check definition, given the item's kind and content.
+    /// The caller supplies this function, because this crate cannot decode definitions.
     pub definition_needs: fn(ItemKind, &[u8]) -> Vec<RequiredPermission>,
 }
 
@@ -119,7 +119,7 @@ impl ItemAuthorizer<'_> {
         }
     }
 
-    /// Whether the token may read any item that has this content in a stored revision.
+    /// Whether some stored revision has an item with this `digest` that the token may read.
     pub fn may_read_content(&self, digest: &Digest) -> bool {
         let is_readable_copy = |item: &Item| item.content.digest == *digest && self.may_read(item);
         self.stored_revisions().any(|revision| revision.items().any(is_readable_copy))
@@ -134,7 +134,8 @@ impl ItemAuthorizer<'_> {
         item.content.size == 0 || self.unmet_need(item, Access::Read).is_none()
     }
 
-    /// Whether a template might render a token that has one of the hub's policies, and so expose that token to nodes.
+    /// Whether the template in `content` might render an ACL token that is linked to one of the hub's policies. Such a
+    /// template would expose that token to nodes.
     fn may_render_tokens(&self, content: &BlobRef) -> bool {
         // Parse and re-encode the JSON before searching it, because an escape sequence could hide the function's name.
         let json = self.state.blob(content).and_then(|bytes| serde_json::from_slice::<serde_json::Value>(&bytes).ok());
@@ -177,9 +178,9 @@ pub fn changes_policies(old: &Revision, new: &Revision) -> bool {
     changed_items(old, new).any(|item| item.kind == ItemKind::Policy)
 }
 
-/// Finds the items that can differ between two revisions at some site, and returns all versions of those items.
-/// Versions in unchanged assignments are included, because a site can switch to or from such a version when an
-/// overriding assignment changes.
+/// Finds the items that can differ between two revisions at some site, and returns all versions of those items. The
+/// result includes the versions in unchanged assignments, because a change to an overriding assignment can make a site
+/// start or stop using such a version.
 fn changed_items<'a>(old: &'a Revision, new: &'a Revision) -> impl Iterator<Item = &'a Item> {
     let mut changed = BTreeSet::new();
     for pair in changed_assignments(old, new) {
@@ -295,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_may_keep_an_unreadable_item_but_may_not_copy_its_content() {
+    fn a_token_may_leave_an_unreadable_item_in_a_revision_but_may_not_copy_the_content() {
         let with = |value| {
             Revision::new(
                 1,

@@ -126,8 +126,8 @@ impl Update {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Terms {
-    /// Identifies the rollout that assigns the bundle, or is zero. A site that has given up on a bundle retries the
-    /// bundle if a different rollout assigns it.
+    /// The ID of the rollout that assigns the bundle, or zero. If a site has given up on a bundle, the site tries that
+    /// bundle again when a different rollout assigns it.
     #[serde(skip_serializing_if = "is_default")]
     pub rollout: u64,
     /// The rollout's timeout in seconds. The site uses it to compute the deadline for reverting the bundle. Zero

@@ -31,12 +31,13 @@ const IMMEDIATE_REFUSAL_LATENCY_MAX: Duration = Duration::from_secs(5);
 /// isolated servers, because a hub of five servers keeps its leader if two are isolated.
 const IMMEDIATE_REFUSALS_MAX: u32 = 2;
 
-/// The extra delay after each immediate refusal beyond `IMMEDIATE_REFUSALS_MAX`. The site waits because the server did
-/// not wait for a leader. As a result, a hub without a quorum gets no more handshakes than a hub that is starting.
+/// The extra delay after each immediate refusal beyond `IMMEDIATE_REFUSALS_MAX`. A server that refuses immediately has
+/// not waited for a leader, so the site waits instead. As a result, a hub without a quorum gets no more handshakes than
+/// a hub that is starting.
 const LEADERLESS_DELAY: Duration = Duration::from_secs(10);
 
-/// How long the site keeps trying the servers in `AvoidedServers` last, counted from the most recent time that a server
-/// failed to admit the site. Without this limit, dead addresses could use up every attempt before the site tries an
+/// How long the servers in `AvoidedServers` stay last in the dialing order. The period restarts whenever a server fails
+/// to admit the site. Without this limit, dead addresses could use up every attempt, and the site would not reach an
 /// avoided server that has recovered.
 const SERVER_AVOIDANCE_PERIOD: Duration = Duration::from_secs(120);
 const AVOIDED_SERVERS_MAX: usize = 16;
@@ -239,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn the_list_of_avoided_servers_is_ordered_by_last_failure_and_its_entries_expire() {
+    fn avoided_servers_are_ordered_by_last_failure_and_expire_after_the_avoidance_period() {
         let (mut avoided, later) = (AvoidedServers::default(), Instant::START + SERVER_AVOIDANCE_PERIOD);
         let server = |number: u8| IpAddr::from([192, 0, 2, number]);
         for address in [server(1), server(2), "::ffff:192.0.2.1".parse().unwrap()] {

@@ -73,7 +73,8 @@ impl Failover {
         Failover { keep_alive, phase: Phase::Idle { silence: Duration::ZERO }, searches: 0 }
     }
 
-    /// The time until the next [`Failover::check`]. A slow path gets more time to answer.
+    /// The time until the next [`Failover::check`]. Outside the `Idle` phase, the delay is at least two round trips, so
+    /// that the server has time to respond over a slow path.
     pub fn check_delay(&self, round_trip: Duration) -> Duration {
         match self.phase {
             Phase::Idle { .. } => IDLE_CHECK_INTERVAL,

@@ -114,7 +114,8 @@ pub struct Target {
 }
 
 impl Target {
-    /// `punctuation` lists the characters that a name may have in addition to letters and digits.
+    /// Parses a target of the form `HOST:PORT`. `punctuation` lists the characters that a node name may contain in
+    /// addition to letters and digits.
     fn parse(text: &str, punctuation: &[u8]) -> Option<Target> {
         let (host, port) = text.rsplit_once(':')?;
         let port = port.parse::<u16>().ok().filter(|port| *port > 0)?;
@@ -268,8 +269,8 @@ fn address_of(member: &Member) -> IpAddr {
     member.profile.address.ip().to_canonical()
 }
 
-/// Returns the address of a node. A node whose agent is down resolves to its last address, because such a node is the
-/// one that needs repair.
+/// Returns the address of a node. A node whose agent is down resolves to its last address, because an operator may need
+/// to connect to the node to repair it.
 fn address_of_node(name: &str, members: &[Member]) -> Result<IpAddr, Refusal> {
     let named = members.iter().filter(|member| member.profile.name.eq_ignore_ascii_case(name));
     let node = named.min_by_key(|member| member.status != Status::Alive).ok_or(Refusal::UnknownNode)?;

@@ -41,7 +41,7 @@ pub struct Hub {
     pub stage: Stage,
     /// The invitation, until the hub has accepted the site.
     invitation: Option<String>,
-    /// The IDs of earlier invitations, which are ignored if they are still configured.
+    /// The IDs of earlier invitations. Such an invitation is ignored if it is still in the configuration.
     seen_invitations: Vec<u64>,
     /// The CAs that authenticate the hub.
     #[serde(rename = "CAs")]

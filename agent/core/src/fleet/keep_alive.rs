@@ -1,8 +1,8 @@
 //! Adapts a site's keepalive interval to the NATs and firewalls between the site and its hub.
 //!
 //! If a NAT drops its mapping for the connection between two keepalives, the hub cannot reach the site until the next
-//! keepalive. If the NAT assigns a new port to that keepalive, the hub also validates the new address, which costs as
-//! much as 30 keepalives.
+//! keepalive. If the NAT assigns a new port to that keepalive, the hub also validates the new address. The cost of that
+//! validation equals the cost of 30 keepalives.
 //!
 //! The site tests the path with a probe: a ping that the hub answers just before the next keepalive is due. A reply
 //! that arrives only after that keepalive shows that the NAT had dropped its mapping.
@@ -20,8 +20,8 @@ const INTERVAL_STEPS_S: [u64; 8] = [170, 110, 55, 25, 18, 13, 8, 5];
 /// The longest time for which a hub delays its reply to a probe.
 const REPLY_DELAY_MAX: Duration = Duration::from_secs(300);
 
-/// The interval is shortened after this many consecutive late replies or address changes. So many in a row cannot be
-/// explained by packet loss or by a device that changes networks.
+/// The interval is shortened after this many consecutive late replies or address changes. Packet loss, or a device that
+/// changes networks, cannot explain this many failures in a row.
 const CONSECUTIVE_FAILURES_MAX: u32 = 3;
 
 /// How long a site waits before it retries a longer interval, or a move to TCP.
@@ -178,7 +178,7 @@ impl TcpFallback {
         self.started.is_none() && self.paused_until.is_none_or(|until| until <= now)
     }
 
-    /// Records that the site closes its QUIC connection to move to TCP.
+    /// Records that the site is closing its QUIC connection in order to move to TCP.
     pub fn start(&mut self, now: Instant) {
         self.started = Some(now);
     }
@@ -194,8 +194,8 @@ impl TcpFallback {
     }
 
     /// Records the end of a connection, which also ends the move to TCP. The site then tries QUIC first again, because
-    /// its network path may have changed. Do not call this method for the QUIC connection that was closed for
-    /// [`TcpFallback::start`].
+    /// its network path may have changed. Do not call this method for the QUIC connection that the site closed when it
+    /// called [`TcpFallback::start`].
     pub fn finish(&mut self, now: Instant) {
         let Some(started) = self.started.take() else { return };
         self.paused_until = (now.saturating_since(started) < TCP_TRIAL_DURATION).then(|| now + RETRY_DELAY);
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shortened_interval_returns_to_its_limit_after_the_path_improves() {
+    fn a_shortened_interval_grows_back_to_the_maximum_after_the_nat_timeout_increases() {
         let mut path = Path::new(20, 10);
         assert_eq!(path.run_for(2 * RETRY_DELAY + HOUR), 8);
         path.nat_timeout_s = 300;

@@ -21,9 +21,9 @@ pub fn known_predecessor(state: &State, hello: &Hello, presented: &PinnedCa, cha
     let has_ticket = |ca| invitation.is_none() && state.verify_site_ticket(&hello.site, ca, &hello.ticket).is_some();
     let earlier = || chain.iter().filter(|ca| *ca != presented);
     let pending = earlier().find(|ca| site.is_pending(ca));
-    // Look for a former CA that the hub rejects or has issued a ticket for, unless the device has a ticket for the
-    // presented CA. A ticket for the presented CA shows that the hub has already accepted the rotation, and revoked the
-    // former CAs at that time.
+    // Look for a former CA that the hub rejects, or for which the hub has issued a ticket. Skip this search if the
+    // device has a ticket for the presented CA. That ticket shows that the hub has already accepted the rotation, and
+    // revoked the former CAs at that time.
     let other = earlier().find(|ca| site.rejects(ca, invitation) || has_ticket(ca)).filter(|_| !has_ticket(presented));
     pending.or(other).cloned()
 }

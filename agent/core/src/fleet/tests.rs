@@ -177,7 +177,7 @@ fn the_online_status_of_a_site_is_stored_only_when_it_changes() {
 }
 
 #[test]
-fn site_policies_apply_by_label_and_are_narrowed_by_the_callers_permissions() {
+fn site_policies_apply_by_label_and_grant_no_more_than_the_caller_is_permitted() {
     let state = &mut hub_state_with_invitation(1);
     let rules = r#"key_prefix "sites/${site}/" { policy = "write" }"#.to_owned();
     let own_keys = SitePolicy { from: parse_label_pairs("ring=2"), rules, ..SitePolicy::default() };

@@ -1,4 +1,4 @@
-//! Admission tickets: the hub's signed record of a site, which the site stores for the hub.
+//! Admission tickets. A ticket is the hub's signed record of a site. The site stores the ticket on the hub's behalf.
 //!
 //! A site presents its ticket if the hub was restored from a backup that predates the site's admission. A ticket is a
 //! signature, followed by a space and the site's labels in JSON. The labels are absent if they are too large, or if

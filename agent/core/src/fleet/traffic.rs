@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::state::tables::UnixMs;
 
-/// A count triggers a write to Raft once it has grown by at least this many bytes, and by at least
+/// The minimum growth of a traffic count that triggers a write to Raft. The count must also have grown by at least
 /// `1 / UNSAVED_FRACTION_DIVISOR` of the saved count.
 const UNSAVED_BYTES_MIN: u64 = 1_000_000;
 const UNSAVED_FRACTION_DIVISOR: u64 = 20;

@@ -82,7 +82,7 @@ pub struct Hello {
 pub enum Verdict {
     /// The connection now carries requests.
     Accepted(Box<Welcome>),
-    /// An operator must approve the site. The hub closes the connection after the decision.
+    /// An operator must approve the site. The hub closes the connection once the operator has decided.
     Pending,
     /// This hub server has no leader. Another hub server may have a leader.
     Unavailable,

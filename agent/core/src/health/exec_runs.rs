@@ -1,8 +1,8 @@
 //! Decides when a Docker check may start its command while earlier runs still hang.
 //!
-//! The Docker Engine API cannot stop a command. The check therefore waits before it starts another run, and the delay
-//! doubles with each run that hangs. The check still notices when a container recovers, but starts only about ten
-//! processes in a day if the command keeps hanging.
+//! The Docker Engine API cannot stop a command. If a run hangs, the check therefore waits before it starts another run,
+//! and the delay doubles with each run that hangs. The check still notices when a container recovers, but starts only
+//! about ten processes in a day if the command keeps hanging.
 
 use std::time::Duration;
 
@@ -13,8 +13,7 @@ const FIRST_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// the container may have recovered long ago.
 const DELAY_AFTER_RESTART_MAX: Duration = Duration::from_secs(600);
 
-/// The runs of one check's command that have not finished, as far as the agent knows. Each run is identified by its
-/// exec ID.
+/// The unfinished runs of one check's command, as far as the agent knows. Each run is identified by its exec ID.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ExecRuns {
     /// The runs that were already in progress when the check first ran.
@@ -84,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn the_retry_delay_after_inherited_runs_is_capped_only_until_a_new_run_starts() {
+    fn the_retry_delay_after_an_agent_restart_is_capped_until_the_check_starts_a_new_run() {
         assert_eq!(ExecRuns::inherit(Vec::new()).retry_delay(), None);
         let mut runs = ExecRuns::inherit((0..6).map(|id| id.to_string()).collect());
         assert_eq!(runs.retry_delay(), Some(DELAY_AFTER_RESTART_MAX));

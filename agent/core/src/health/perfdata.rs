@@ -5,7 +5,7 @@
 
 use crate::plugin::history::SERIES_MAX;
 
-/// How much of the start of a script's output is searched, in bytes.
+/// The maximum number of bytes that are searched, counted from the start of a script's output.
 pub const OUTPUT_BYTES_MAX: usize = 16 << 10;
 
 /// The maximum length of a label, in bytes.
@@ -28,8 +28,8 @@ pub struct Value {
     pub value: f64,
 }
 
-/// Returns the first [`SERIES_MAX`] values in `output`. If the output `is_truncated`, its last word is ignored, because
-/// the word may end in the middle of a number.
+/// Returns the first [`SERIES_MAX`] values in `output`. If `is_truncated` is true, the last word of the output is
+/// ignored, because that word may end in the middle of a number.
 pub fn parse(output: &str, is_truncated: bool) -> Vec<Value> {
     let output = if is_truncated { output.trim_end_matches(|c: char| !c.is_whitespace()) } else { output };
     let (first_line, later_lines) = output.split_once('\n').unwrap_or((output, ""));

@@ -14,7 +14,7 @@ use crate::state::tables::CheckId;
 /// wakeup costs several times as much as a short check. No run is shifted by more than half a tick.
 const SCHEDULER_TICK: Duration = Duration::from_millis(100);
 
-/// The shortest interval whose runs are aligned to a tick.
+/// The shortest check interval for which runs are aligned to a tick.
 const ALIGNED_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug)]

@@ -49,7 +49,7 @@ fn a_stored_result_is_returned_only_for_the_context_it_was_saved_in() {
 }
 
 #[test]
-fn the_write_budget_applies_to_instance_lists_but_not_to_restrictions() {
+fn the_write_budget_applies_to_instance_lists_but_not_to_results_that_restrict_access() {
     let mut table = Table::default();
     let writes = (0..=200).map(|version| {
         save(&mut table, 1, Class::ProxyInstances, &[version]);

@@ -28,7 +28,7 @@ const MISSING_SERVER_TIMEOUT: Duration = Duration::from_secs(120);
 pub struct Settings {
     /// Whether dead servers are removed automatically.
     pub cleanup_dead_servers: bool,
-    /// The maximum time since the last contact with a healthy server.
+    /// The maximum time since the leader's last contact with a server, for that server to count as healthy.
     pub last_contact_max: Duration,
     /// The maximum number of log entries by which a healthy server may lag.
     pub trailing_logs_max: u64,

@@ -15,8 +15,8 @@ use crate::state::{Command, State};
 /// deletion may have failed.
 pub(crate) const DELETE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The maximum time between two expiration checks. The limit is needed because an expiration time may exceed the range
-/// of an [`Instant`].
+/// The maximum time between two expiration checks. The limit is needed because a document's expiration time may be too
+/// far in the future to fit into an [`Instant`].
 const SLEEP_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// An event that the leader reports to the timer.

@@ -99,8 +99,8 @@ pub fn plan(members: &[Member], own_name: &str, forget_unknown: bool, state: &St
 /// the member's registration.
 ///
 /// If the catalog has the member's name under another ID, the old host was replaced or lost its disk. The old node is
-/// deregistered, along with its sessions and its services, which are no longer at that address. A host that only
-/// changed its address keeps its sessions and services.
+/// then deregistered with its sessions and services, because the services are gone from the old address. A host that
+/// only changed its address keeps its sessions and services.
 fn update_existing_node(member: &Member, state: &State) -> Option<Command> {
     let known = state.nodes.get(&fold_case(&member.name)).filter(|_| member.presence == Presence::Alive)?;
     if !belongs_to_member(known, member) {
@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_of_unknown_agents_are_removed_only_if_forget_unknown_is_set() {
+    fn nodes_of_agents_unknown_to_gossip_are_removed_only_if_the_forget_unknown_flag_is_set() {
         let mut state = state_with_members(&[server_member(), client_member(Presence::Alive)]);
         let external =
             Register { node: Node { name: "external".to_owned(), ..Node::default() }, ..Register::default() };

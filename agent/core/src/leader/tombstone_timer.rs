@@ -1,8 +1,8 @@
 //! The leader's timer for reaping KV tombstones.
 //!
 //! A tombstone preserves the index of a deletion for blocking queries and can be reaped after [`TTL`]. The timer fires
-//! every [`REAP_SCHEDULING_INTERVAL`], and only while tombstones exist, so it never wakes an idle leader. Both durations are
-//! Consul's defaults.
+//! every [`REAP_SCHEDULING_INTERVAL`], and only while tombstones exist, so it never wakes an idle leader. Both
+//! durations are Consul's defaults.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use crate::state::tables::Index;
 /// The minimum time for which a tombstone is retained.
 pub const TTL: Duration = Duration::from_secs(15 * 60);
 
-/// The interval at which the newest deletion is scheduled for reaping.
+/// How often the timer schedules the newest deletion for reaping.
 pub const REAP_SCHEDULING_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The leader's schedule for reaping tombstones.

@@ -154,8 +154,8 @@ pub fn plan(node: &Node, view: &LocalView, pending: &UnsyncedRecords) -> Vec<(Co
         commands.push(register_command(node, Some(service.clone()), own));
     }
     for mut own in checks.into_values() {
-        // Send a separate command for each token. A command has only one token, and a denied token must not block the
-        // checks that have other tokens.
+        // Send a separate command for each token. A command has only one token, and if ACLs deny that token, the checks
+        // that use other tokens must still be synced.
         own.sort_by(|a, b| a.spec.token.cmp(&b.spec.token));
         let by_token = own.chunk_by(|a, b| a.spec.token == b.spec.token);
         commands.extend(by_token.map(|checks| register_command(node, None, checks.to_vec())));

@@ -16,9 +16,9 @@ use crate::backoff::Backoff;
 /// The base delay before a failed sync is retried. It is also the unit of the retry's jitter.
 const SYNC_RETRY_DELAY: Duration = Duration::from_secs(15);
 
-/// The unit of the jitter that delays a full sync after the servers change. A cluster of up to
-/// [`SMALL_CLUSTER_MEMBERS_MAX`] members syncs immediately. Each doubling of the cluster beyond that size adds one unit
-/// of jitter.
+/// The unit of the jitter that delays a full sync after the servers change. In a cluster of up to
+/// [`SMALL_CLUSTER_MEMBERS_MAX`] members, there is no jitter and the sync starts immediately. Each doubling of the
+/// cluster beyond that size adds one unit of jitter.
 const SERVERS_CHANGED_JITTER: Duration = Duration::from_secs(3);
 
 /// The minimum delay before a full sync after an external catalog change.
@@ -155,8 +155,8 @@ impl SyncSchedule {
         let wait = if std::mem::take(&mut self.is_hopeful) {
             self.servers_changed_jitter(random)
         } else if self.is_different {
-            // The catalog is known to be out of sync. Retry sooner, because the servers may have just started and not
-            // have a leader yet.
+            // The catalog is known to be out of sync. Retry sooner than usual, because the sync may have failed when
+            // newly started servers did not have a leader yet.
             self.next_recheck_delay(random).min(retry)
         } else {
             retry
@@ -174,11 +174,11 @@ impl SyncSchedule {
     /// lack this node's records.
     pub(super) fn on_catalog_drift(&mut self, now: Instant, random: u64) {
         self.is_different = true;
-        // If a write is in flight, remember that the catalog changed. Should that write be rejected, the change may
-        // already have removed the cause of the rejection.
+        // If a write is in flight, remember that the catalog changed. If the servers reject the write, an early retry
+        // may succeed, because the catalog change may have removed the cause of the rejection.
         self.is_hopeful |= matches!(self.phase, Phase::Writing { .. });
-        // Schedule a comparison even if a write is in flight. The write may leave the catalog unchanged, and would then
-        // cause no further change notification.
+        // Schedule a comparison even if a write is in flight. If that write leaves the catalog unchanged, no further
+        // change notification arrives to trigger the comparison.
         self.schedule_recheck(now, random);
     }
 

@@ -1,5 +1,5 @@
-//! Tracks the catalog updates that ACLs deny. If a denied update would have reported a failure, this module keeps
-//! traffic away from the failed service or node.
+//! Tracks the catalog updates that ACLs deny. If a denied update reports that a service or node has failed, this module
+//! still keeps traffic away from that service or node.
 //!
 //! The token of a service or check can expire or lose its permissions, which would freeze the status of that service or
 //! check in the catalog. The agent then uses the agent token for two kinds of fallback write: withdrawing a failed
@@ -99,8 +99,9 @@ impl Local {
         listed.iter().for_each(|id| self.clear_withdrawn_mark(id));
     }
 
-    /// Adds the records that must accompany the pending changes. Otherwise, a service could return to the catalog
-    /// without its failing checks, and a check could be sent for a service that the catalog lacks.
+    /// Adds related services and checks to `pending`, so that they are written together with the pending changes.
+    /// Without these records, a withdrawn service could return to the catalog without its failing checks, and a check
+    /// could be sent for a service that is missing from the catalog.
     pub(super) fn add_denied_records_to_pending(&mut self) {
         let (view, pending) = (&self.view, &mut self.pending);
         let service_of = |id: &CheckId| view.checks.get(id).map(|local| &local.check.service_id);
@@ -128,8 +129,8 @@ impl Local {
         for local in checks.filter(|local| !self.awaits_first_result(local)) {
             let check = &local.check;
             if check.service_id.is_empty() {
-                // Node checks from the hub get no fallback. If the site has revoked the hub's permission to mark the
-                // node as failing, the agent token must not bypass that decision.
+                // No fallback write is sent for a node check that the hub assigned. If the site has revoked the hub's
+                // permission to mark the node as failing, the agent token must not bypass that decision.
                 let differs = self.fallback.node_checks.get(&check.id).is_some_and(|listed| *listed != check.status);
                 if differs && !local.spec.token.is_empty() && local.source != Source::Hub {
                     writes.push(FallbackWrite::NodeCheck(Arc::clone(local)));
@@ -176,8 +177,8 @@ impl Local {
         }
     }
 
-    /// Whether a check's critical status may just mean that the check has no result yet. For an alias check with a
-    /// target on this node, the target's checks are examined instead.
+    /// Whether the check may be critical merely because it has not produced its first result yet. For an alias check
+    /// whose target is on this node, this function examines the target's checks instead.
     fn awaits_first_result(&self, local: &LocalCheck) -> bool {
         let has_no_result = |local: &LocalCheck| {
             local.check.status == Status::Critical

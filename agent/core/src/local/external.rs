@@ -1,7 +1,7 @@
 //! Services that the agent registers for an external source: a container engine or a discoverer.
 //!
-//! These services are persisted like API registrations. Each service's metadata names its owner, so that the source
-//! finds its services after a restart.
+//! These services are persisted like services that are registered through the API. Each service's metadata names the
+//! container or `discover` block that owns the service, so that the source can find its services after a restart.
 
 use std::collections::BTreeMap;
 

@@ -92,7 +92,7 @@ pub enum Input {
     Reload(Definitions),
     /// Replaces the services and checks from the hub. [`super::HubStatus`] lists the refused definitions.
     Hub(Arc<Definitions>),
-    /// Runs the hub's checks and all checks of these plugins again. See [`super::HubStatus::is_settled`].
+    /// Reruns the hub's checks, and all checks that use one of the named plugins. See [`super::HubStatus::is_settled`].
     Recheck(BTreeSet<String>),
     /// Registers or replaces a service with its checks. Existing checks keep their status. *Replies.*
     AddService {
@@ -331,10 +331,10 @@ pub enum Refusal {
     /// The token lacks a permission.
     #[error(transparent)]
     Denied(MissingPermission),
-    /// The definition would have an effect that is not permitted for its origin.
+    /// The definition would have an effect that the policy does not permit for the definition's origin.
     #[error(transparent)]
     NotPermitted(Denial),
-    /// A container tried to replace a service that was not registered for any container.
+    /// A container tried to replace an existing service that does not belong to any container.
     #[error("the ID {0:?} belongs to a service that is not a container's: change SERVICE_ID")]
     NotOfContainer(ServiceId),
     /// A discoverer tried to change a service or check that it did not register.

@@ -69,7 +69,8 @@ impl Settings {
 #[derive(Debug, Default)]
 pub(super) struct CheckTracker {
     pub(super) streak: Streak,
-    /// The time at which a result made the check critical. The initial critical status does not count.
+    /// The time at which a check result made the check critical. The critical status that a check starts with does not
+    /// set this field.
     pub(super) critical_since: Option<Instant>,
     /// The latest note of a TTL check.
     pub(super) note: String,

@@ -36,7 +36,7 @@ impl Local {
             let results: Vec<_> =
                 self.aliases.iter().filter_map(|id| Some((id.clone(), self.evaluate_alias(id, &touched)?))).collect();
             for (id, Outcome { status, output }) in results {
-                // Truncate the output, because two checks that are aliases of each other would otherwise grow it
+                // Truncate the output. Otherwise, the output of two checks that are aliases of each other would grow
                 // without bound.
                 let output = text::truncate_output(output, self.settings.output_bytes_max);
                 self.set_result(now, &id, Outcome { status, output });

@@ -72,7 +72,8 @@ impl ProxyAddresses {
         self.upstreams.iter().chain([&self.target])
     }
 
-    /// Whether `other` is the proxy of a different service, and this proxy forwards to one of the addresses of `other`.
+    /// Whether this proxy forwards to an address of the proxy `other`, and the two proxies belong to different
+    /// services.
     fn forwards_to_proxy(&self, other: &ProxyAddresses) -> bool {
         !self.service.eq_ignore_ascii_case(&other.service) && other.all().any(|address| address.overlaps(&self.target))
     }
@@ -82,7 +83,8 @@ impl LocalView {
     /// Authorizes a check of `service`, and returns the restrictions that apply when the check runs.
     ///
     /// # Errors
-    /// The check has an effect that is not permitted for its origin. The error names the first such effect.
+    /// The check has an effect that the policy does not permit for the check's origin. The error names the first such
+    /// effect.
     pub fn authorize_check(&self, spec: &CheckSpec, service: Option<&Service>) -> Result<Permit, Denial> {
         let (policy, name) = (&self.policy, service.map_or("", |service| &service.name));
         let author = Author { origin: spec.origin, service: name };
@@ -117,8 +119,8 @@ impl LocalView {
             | CheckKind::Udp { address: _ }
             | CheckKind::Grpc { target: _, use_tls: _, tls: _ }
             | CheckKind::H2ping { address: _, use_tls: _, tls: _ }
-            // Alias checks need no permission here. The `mirror` module decides whether an alias check copies its
-            // target's output.
+            // Alias checks need no permission here. The `mirror` module decides whether an alias check may copy the
+            // output of its target.
             | CheckKind::Alias { node: _, service: _ }
             | CheckKind::Ttl { ttl_ms: _ }
             | CheckKind::Fixed => {}
@@ -196,8 +198,8 @@ impl LocalView {
         self.port_conflicting_with_check(&service.id, &proxy).map_or(Ok(()), |port| Err(Denial::CheckedPort(port)))
     }
 
-    /// Returns a port that a registered check uses and that registering `proxy` would close to that check. Only the
-    /// operator's proxies may take a port from an existing check.
+    /// Looks for a registered check that would lose access to its port if `proxy` were registered, and returns that
+    /// port. Only the operator's proxies may take a port from an existing check.
     fn port_conflicting_with_check(&self, id: &str, proxy: &ProxyAddresses) -> Option<u16> {
         let author = Author { origin: proxy.origin, service: &proxy.service };
         let mut after = self.clone();

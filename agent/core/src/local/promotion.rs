@@ -1,5 +1,5 @@
-//! Updates the origin of each stored registration according to the current permissions of its token. This is needed
-//! because version 0.7 stored no origin.
+//! Updates the origin of each stored registration to match the current permissions of the registration's token. The
+//! update is needed because version 0.7 did not store the origin.
 
 use std::collections::BTreeSet;
 

@@ -80,8 +80,8 @@ impl Local {
         Ok(())
     }
 
-    /// Registers a persisted check. A check that is no longer permitted stays registered and fails, because its service
-    /// would otherwise pass without being checked.
+    /// Registers a persisted check. If the policy no longer permits the check, the check stays registered and reports a
+    /// failure. Without the check, its service would appear healthy without being checked.
     fn restore_check(&mut self, now: Instant, spec: CheckSpec) -> Result<(), Refusal> {
         match self.add_check(now, spec.clone(), Source::Api) {
             Err(Refusal::NotPermitted(_)) => self.put_check(now, spec, Source::Api),

@@ -56,8 +56,8 @@ impl Local {
         let status = track.streak.record(&local.spec, outcome.status);
         let failed_at_once = std::mem::take(&mut track.is_resumed) && outcome.status == Status::Critical;
         if let Some(status) = if failed_at_once { Some(Status::Critical) } else { status } {
-            // Sync the output of a first failure immediately. A new check is already critical, so the failure's cause
-            // would otherwise be deferred as an output-only change.
+            // Sync the output of a check's first failure immediately. A new check starts as critical, so this failure
+            // would otherwise count as an output-only change, and the sync that reports its cause would be deferred.
             if track.logged.is_none()
                 && status != Status::Passing
                 && !self.settings.discard_check_output
@@ -65,8 +65,9 @@ impl Local {
             {
                 self.pending.checks.insert(id.to_owned());
             }
-            // A failing check reports an interim warning until its failures reach `failures_before_critical`. Stop
-            // waiting for the check's result only when the reported status equals the probe's status.
+            // Keep the check in `awaited` until the reported status equals the probe's status. The two can differ,
+            // because a failing check reports an interim warning until its failure count reaches
+            // `failures_before_critical`.
             if status == outcome.status {
                 self.awaited.remove(id);
             }

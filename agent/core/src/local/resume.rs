@@ -1,9 +1,10 @@
 //! Keeps healthy services available across a restart of their agent.
 //!
-//! A check starts as critical, and its first probe would be up to a whole interval away. Syncing that status would
-//! remove a healthy service from DNS and templates. Instead, the agent schedules an early probe for each check that it
-//! loads at startup. Until that probe, the check takes its status from the catalog. The service may have stopped
-//! together with the agent, so that first probe ignores the failure thresholds.
+//! A check starts as critical, and its first probe would normally run up to a whole interval later. Syncing the
+//! critical status would remove a healthy service from DNS and templates. To avoid this, the agent schedules an early
+//! probe for each check that it loads at startup. Until the early probe runs, the check takes its status from the
+//! catalog. The early probe ignores the failure thresholds, because the service may have stopped together with the
+//! agent.
 //!
 //! If the agent left the cluster before the restart, the catalog has no statuses to restore. The agent's templates wait
 //! until [`LocalView::is_starting`] is false.
@@ -23,11 +24,11 @@ use crate::state::tables::Status;
 /// The minimum period over which the first probes after a start are spread.
 const FIRST_PROBE_WINDOW_MIN: Duration = Duration::from_secs(2);
 
-/// The time that each check adds to the period over which the first probes are spread. Without this addition, a large
+/// The period over which the first probes are spread grows by this much for each check. With a fixed period, a large
 /// number of probes could overload the host and time out.
 const FIRST_PROBE_WINDOW_PER_CHECK: Duration = Duration::from_millis(10);
 
-/// The longest time for which an agent counts as starting. The limit is needed because the servers may be unreachable.
+/// The maximum duration of the agent's startup phase. The limit is needed because the servers may be unreachable.
 const STARTUP_PHASE_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Local {
@@ -69,8 +70,8 @@ impl Local {
         }
     }
 
-    /// Ends the startup phase once the status of every check in the catalog is a real result rather than the default,
-    /// or once the startup timeout has passed.
+    /// Ends the startup phase once the catalog has a real result, rather than the default status, for every check. Also
+    /// ends the phase once the startup timeout has passed.
     pub(super) fn end_startup_if_synced(&mut self) {
         let is_synced = self.has_compared && self.unprobed.is_empty() && self.pending.is_empty();
         if self.view.is_starting && (is_synced || !self.timers.is_set(&Alarm::Startup)) {

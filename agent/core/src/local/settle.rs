@@ -143,14 +143,14 @@ impl Local {
 
     fn apply_drift(&mut self, Drift { pending, tags }: Drift) {
         let before = std::mem::replace(&mut self.pending, pending);
-        // Keep the pending removals of records that have their own token. The comparison with the catalog may have
-        // missed those records, because it sees only the records that the agent token can read.
+        // If a removed service or check had its own token, keep its removal pending. The comparison with the catalog
+        // may have missed that record, because the comparison sees only the records that the agent token can read.
         let services = before.gone_services.into_iter().filter(|id| self.parting_services.contains_key(id));
         self.pending.gone_services.extend(services);
         let checks = before.gone_checks.into_iter().filter(|(id, _)| self.parting_checks.contains_key(id));
         self.pending.gone_checks.extend(checks);
-        // A change that ACLs denied may have been reverted locally. The service then matches the catalog and is no
-        // longer blocked.
+        // Unblock the services that match the catalog again. This can happen when a change that ACLs denied is reverted
+        // locally.
         let resolved = self.view.blocked.iter().filter(|id| !self.pending.services.contains(*id));
         for id in resolved.cloned().collect::<Vec<_>>() {
             self.view.blocked.remove(&id);

@@ -25,8 +25,8 @@ pub enum Source {
 }
 
 impl Source {
-    /// Returns the origin of a definition from this source. For an API registration, returns the argument `named`.
-    /// Every other source has one fixed origin.
+    /// Returns the origin of a definition from this source. An API registration has the origin that the caller passes
+    /// as `named`. Every other source has one fixed origin.
     pub(super) fn origin(self, named: Origin) -> Origin {
         match self {
             Source::Api => named,

@@ -24,7 +24,8 @@ const LEAF_TTL_MS_MIN: u64 = 3600 * 1000;
 const LEAF_TTL_MS_MAX: u64 = 365 * 24 * 3600 * 1000;
 
 /// The safety margin for root renewal. When a root is close to expiry, the CA must shorten the lifetime of the leaf
-/// certificates that the root signs. The root is renewed this long before the shortening would begin.
+/// certificates that the root signs. The root is renewed this long before the CA would have to start shortening those
+/// lifetimes.
 const ROOT_RENEWAL_MARGIN_MS: u64 = 30 * 24 * 3600 * 1000;
 
 /// A root certificate. A replaced root stays trusted until its leaf certificates have expired.

@@ -46,8 +46,8 @@ impl ConnectionPolicy {
         let Connection { target, client, peer: verified_peer } = connection;
         let denied = |reason| Decision { allowed: false, reason };
         let peer = state.peer_by_trust_domain(&client.trust_domain).map(|peer| peer.name).unwrap_or_default();
-        // Reject the client if its trust domain does not map to the peer whose roots verified it. Otherwise, the
-        // services of a deleted peer would be treated as local services with the same names.
+        // If a peer's roots verified the client certificate, the client's trust domain must map to that same peer.
+        // Without this check, the services of a deleted peer would be treated as local services with the same names.
         if !verified_peer.is_empty() && peer != verified_peer {
             return denied(format!("the peering with {verified_peer} was deleted"));
         }

@@ -1,9 +1,9 @@
 //! Typed views of the JSON in config entries.
 //!
 //! [`blocks!`] takes one description of each field and generates two things: the schema for [`super::shape::read`], and
-//! a struct that borrows from the JSON that `read` returns. Decoding a struct never fails: a missing or null field is
-//! empty, and an unknown field is skipped. A free-form field has the type `&Value`, and keeps the spelling in which it
-//! was written.
+//! a struct that borrows from the JSON that `read` returns. Decoding a struct never fails: a missing or null field
+//! decodes to an empty value, and an unknown field is skipped. A free-form field has the type `&Value`, and its content
+//! keeps the spelling that the entry's author used.
 
 use std::collections::BTreeMap;
 

@@ -27,7 +27,8 @@ pub const CA_SETTING_NAMES: [&str; 12] = [
 /// Why the CA cannot honor its settings.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CaConfigError {
-    /// `LeafCertTTL` is not a duration. Holds the value, in quotes if it is a string.
+    /// `LeafCertTTL` is not a duration. The variant contains the invalid value, which is quoted if it was a JSON
+    /// string.
     #[error("LeafCertTTL {0} is not a valid duration")]
     MalformedLeafTtl(String),
     /// `LeafCertTTL` is below the minimum.

@@ -420,8 +420,8 @@ fn merge_split_headers(inner: &ServiceSplit<'_>, outer: &ServiceSplit<'_>) -> Va
     let combined = blocks.into_iter().filter_map(|(field, inner, outer)| {
         let changes = match (HeaderChanges::read(inner), HeaderChanges::read(outer)) {
             (Ok(inner), Ok(outer)) => inner.merge_with_outer(&outer).to_api_json(),
-            // An invalid header block can only have been stored by an earlier version. Keep the block in the chain, so
-            // that proxies reject the requests.
+            // An invalid header block comes from an earlier version, because this version refuses to store such a
+            // block. Keep the block in the chain, so that proxies reject the requests for this split.
             (Err(_), _) => inner.clone(),
             (_, Err(_)) => outer.clone(),
         };

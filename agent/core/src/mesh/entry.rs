@@ -186,8 +186,8 @@ impl Entry {
         entries.filter(|entry| kind.is_none_or(|kind| entry.kind == kind)).collect()
     }
 
-    /// Returns the feature level that this entry requires of the datacenter. At that level, every agent understands the
-    /// entry and enforces the entry's restrictions.
+    /// Returns the feature level that the datacenter must have for this entry. At that level, every agent understands
+    /// the entry and enforces the entry's restrictions.
     #[must_use]
     pub fn required_feature_level(&self) -> Level {
         let restricts = |http: &Value| Normalization::parse(http).is_ok_and(Normalization::has_restrictions);

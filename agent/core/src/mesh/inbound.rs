@@ -157,8 +157,9 @@ impl InboundRules {
         let peer = self.peers.get(&client.trust_domain.to_ascii_lowercase());
         let name = peer.map_or("", |peer| &peer.name);
         match peer {
-            // Reject the caller if its trust domain does not map to the peer whose roots verified it. Otherwise, the
-            // services of a deleted peer would be treated as local services with the same names.
+            // If a peer's roots verified the caller's certificate, the caller's trust domain must map to that same
+            // peer. Without this check, the services of a deleted peer would be treated as local services with the same
+            // names.
             _ if !verified_peer.is_empty() && name != verified_peer => {
                 Access::Deny(format!("the peering with {verified_peer} was deleted"))
             }

@@ -224,8 +224,8 @@ impl Intention {
         all
     }
 
-    /// Returns the operations that store the intention. `before` is the previous version that it replaces, and may have
-    /// a different source or destination.
+    /// Returns the operations that store the intention. `before` is the previous version of the intention, which is
+    /// replaced. The previous version may have a different source or destination.
     ///
     /// # Errors
     /// Another intention has the same source and destination.
@@ -351,7 +351,8 @@ pub fn authorize_whole_connection(
     Decision { allowed: otherwise, reason: String::new() }
 }
 
-/// Returns the entry's matching intention with the highest precedence. At equal precedence, a deny wins.
+/// Returns the highest-precedence intention in `entry` that matches the source. At equal precedence, an intention that
+/// denies the connection wins.
 fn best_match(entry: &Entry, source: &NamespacedName, peer: &str) -> Option<Intention> {
     let sources = IntentionsEntry::of(&entry.members).sources;
     // A source that names a sameness group matches every peer, because the group's members are unknown.
@@ -619,7 +620,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deny_overrides_an_allow_even_if_the_source_name_is_spelled_differently() {
+    fn a_deny_intention_overrides_an_allow_intention_for_another_spelling_of_the_source() {
         let sources =
             json!([{"Name": "web", "Action": "deny"}, {"Name": "Web", "Namespace": "default", "Action": "allow"}]);
         let state = state_with_entry(&json!({"Kind": KIND, "Name": "db", "Sources": sources}));

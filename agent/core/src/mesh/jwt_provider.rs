@@ -45,8 +45,8 @@ pub struct RemoteJwks {
 enum JwksSource {
     Inline(Arc<KeySet>),
     Remote(RemoteJwks),
-    /// A key source that proxies cannot read. Proxies therefore reject every token. Holds the name of the field that
-    /// configures the source.
+    /// A key source that proxies cannot read, so they reject every token for this provider. The string is the name of
+    /// the field that configures the key source.
     Unsupported(&'static str),
 }
 
@@ -138,8 +138,8 @@ impl Provider {
         if let JwksSource::Unsupported(field) = self.keys { Some(field) } else { None }
     }
 
-    /// Verifies the request's token, taken from the first configured location that has a token. An error never contains
-    /// the token.
+    /// Verifies the request's token. The token is taken from the first configured location in which the request has a
+    /// token. An error never contains the token.
     pub fn verify(
         &self,
         request: &dyn RequestHead,

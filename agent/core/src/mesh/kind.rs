@@ -76,7 +76,8 @@ kinds! {
 }
 
 impl Kind {
-    /// The entry kinds that configure a gateway. Each name is also the service kind of that gateway.
+    /// The config entry kinds that configure a gateway. The name of each entry kind is also the service kind of the
+    /// corresponding gateway.
     pub const GATEWAYS: [Kind; 3] = [Kind::IngressGateway, Kind::ApiGateway, Kind::TerminatingGateway];
 }
 

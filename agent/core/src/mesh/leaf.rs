@@ -138,8 +138,8 @@ impl LeafCache {
     }
 }
 
-/// Returns when an agent renews a leaf certificate: halfway between signing and expiry. The backdated part of the
-/// validity period is ignored.
+/// Returns the time at which an agent renews a leaf certificate: halfway between signing and expiry. The backdated part
+/// of the validity period is ignored.
 ///
 /// `received_ms` and the result use the agent's clock, which may disagree with the signing server's.
 fn leaf_renewal_due_ms(signed_ms: UnixMs, until_ms: UnixMs, received_ms: UnixMs) -> UnixMs {

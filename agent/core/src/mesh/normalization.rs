@@ -137,7 +137,8 @@ impl Normalization {
         if name.contains('_') { self.underscores } else { HeaderAction::Keep }
     }
 
-    /// Normalizes a path that has no query, as in section 6.2.2 of RFC 3986. Backslashes become slashes.
+    /// Normalizes a path as described in section 6.2.2 of RFC 3986. `path` must not include the query string.
+    /// Backslashes become slashes.
     ///
     /// # Errors
     /// The request must not be forwarded.
@@ -184,8 +185,8 @@ pub(super) fn leniently_decoded_path(path: &str) -> Option<String> {
     Some(remove_dot_segments(&merge_slashes(&decode_leniently(path)))).filter(|reading| reading != path)
 }
 
-/// Returns the path with every escape decoded, as most servers interpret it. Control characters stay escaped, because
-/// `.` in a regular expression does not match a line break.
+/// Returns the path with its percent escapes decoded, which is how most servers interpret the path. Control characters
+/// stay escaped, because the `.` in a rule's regular expression would not match a decoded line break.
 pub(super) fn decode_path(path: &str) -> Cow<'_, str> {
     if !path.contains('%') {
         return Cow::Borrowed(path);

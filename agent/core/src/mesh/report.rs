@@ -28,7 +28,7 @@ const EFFECTIVE_REGISTERED_UPSTREAM_PATHS: &str =
     "Protocol|ConnectTimeoutMs Limits.MaxConnections|MaxPendingRequests|MaxConcurrentRequests
     PassiveHealthCheck.Interval|MaxFailures|EnforcingConsecutive5xx|MaxEjectionPercent|BaseEjectionTime";
 
-/// Fields and values that are not reported, because they describe the behavior that proxies have anyway.
+/// Pairs of a field name and a value that cause no warning, because proxies already behave as the value specifies.
 const UNREPORTED_DEFAULT_VALUES: [(&str, &str); 5] = [
     ("Namespace", "default"),
     ("Namespace", "*"),
@@ -43,8 +43,8 @@ const NO_MESH_GATEWAY_REASON: &str = "the servers relay connections to other dat
 const UNKNOWN_FIELD_REASON: &str = "it is misspelled, or lictor's proxy does not implement it";
 const ALWAYS_MTLS_REASON: &str = "proxies always require mTLS";
 
-/// Pairs of a field name and the reason why that field has no effect. A warning takes its reason from the first pair
-/// whose name occurs in the path of the reported field.
+/// Each pair holds a field name and the reason why that field has no effect. The warning about a field uses the first
+/// pair whose name occurs in that field's path.
 const INEFFECTIVE_FIELD_REASONS: [(&str, &str); 11] = [
     ("MeshGateway", NO_MESH_GATEWAY_REASON),
     ("Peering", NO_MESH_GATEWAY_REASON),
@@ -97,7 +97,8 @@ pub fn warnings_in_state(entry: &Entry, state: &State) -> Vec<String> {
 }
 
 /// Returns warnings about what would break if the entry with this kind and name were deleted. Each warning is paired
-/// with the affected entry. For a `service-defaults` entry, the warnings are paired with the deleted entry itself.
+/// with the entry that the deletion would affect. If a `service-defaults` entry is deleted, the warnings are paired
+/// with that entry itself.
 #[must_use]
 pub fn deletion_warnings(kind: Kind, name: &str, state: &State) -> Vec<(Entry, String)> {
     let dependent_kinds: &[Kind] = match kind {

@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_generated_root_is_renewed_and_it_keeps_the_same_key() {
+    fn only_a_root_that_lictor_generated_is_renewed_and_the_renewal_keeps_the_key() {
         for (name, now_ms, expected) in [
             ("lictor mesh 1 ab", 0, None),
             ("lictor mesh 1 ab", ROOT_TTL_MS - 1, Some(RootSource::Key("key"))),

@@ -275,7 +275,8 @@ fn check_terminating_gateway(entry: &Entry) -> Result<(), ValidationError> {
         if !seen.insert(name) {
             return Err(invalid!("Service {name:?} was specified more than once"));
         }
-        // `CAFile` alone is valid: the gateway then presents no client certificate.
+        // A client certificate needs all three files. `CAFile` may also be set by itself, in which case the gateway
+        // presents no client certificate.
         if count_non_empty(&[cert_file, key_file]) > 0 && count_non_empty(&[ca_file, cert_file, key_file]) < 3 {
             return Err(invalid!(
                 "Service {name:?} must have a CertFile, CAFile, and KeyFile specified for TLS origination"

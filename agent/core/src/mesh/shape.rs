@@ -47,10 +47,10 @@ pub(super) enum Effect {
     /// Only these paths inside a free-form field take effect. Whitespace separates the paths, and a path covers all
     /// fields below it. `*` matches any field, and `a|b` matches the field `a` or `b`.
     Only(&'static str),
-    /// The field is not implemented, and gets special handling instead of the general warning. For example, the entry
-    /// is rejected or connections are denied.
+    /// The field is not implemented. Setting the field causes a specific action instead of the general warning: for
+    /// example, the entry is rejected, or connections are denied.
     Checked,
-    /// The field is metadata, or proxies need no such setting. It causes no warning.
+    /// The field is metadata, or a setting that proxies do not need. Setting the field causes no warning.
     Informational,
     /// The field has no effect, and causes a warning.
     Ignored,
@@ -104,8 +104,8 @@ pub(super) fn is_same_field_name(written: &str, name: &str) -> bool {
     letters.map(|byte| byte.to_ascii_lowercase()).eq(name.bytes().map(|byte| byte.to_ascii_lowercase()))
 }
 
-/// The non-empty values at a dotted path inside a free-form value, however its field names are spelled.
-/// Lists are flattened, and `*` matches every field.
+/// Returns the non-empty values at a dotted path inside a free-form value. Field names are compared without regard to
+/// case or underscores. Lists are flattened, and `*` matches every field.
 pub(super) fn values_at_path<'a>(value: &'a Value, path: &str) -> Vec<&'a Value> {
     match value {
         Value::Array(items) => items.iter().flat_map(|item| values_at_path(item, path)).collect(),

@@ -246,7 +246,7 @@ fn unused_subsets_warning(service: &str) -> String {
     format!("the Subsets of {service:?} filter its terminating gateways, not the instances behind them")
 }
 
-/// Returns warnings about the entries that expect a service to speak HTTP, although its protocol is TCP.
+/// Returns warnings about the entries that expect `service` to speak HTTP, although the service's protocol is TCP.
 fn http_requirement_warnings(service: &str, state: &State) -> Vec<String> {
     let checks_requests =
         |entry: Entry| unsupported::requires_jwt(&entry) || !entry.select("Sources.Permissions").is_empty();

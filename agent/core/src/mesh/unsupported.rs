@@ -21,8 +21,8 @@ const EXT_AUTHZ_EXTENSION: &str = "builtin/ext-authz";
 const REJECTING_EXTENSIONS: [&str; 4] =
     [EXT_AUTHZ_EXTENSION, "builtin/lua", "builtin/wasm", "builtin/http/localratelimit"];
 
-/// The rejected fields, as `(path, exempt values, remedy)`. The exempt values are accepted because they restrict
-/// nothing.
+/// The rejected fields, as `(path, exempt values, remedy)`. A field is still accepted if it has one of the exempt
+/// values, because those values restrict nothing.
 const REJECTED_FIELDS: [(&str, &[&str], &str); 4] = [
     ("RateLimits.InstanceLevel.*", &[], "remove the field and limit the rate in the service"),
     ("Config.BindAddress", &["0.0.0.0", "::"], "set proxy.config.bind_address in each service definition"),
@@ -74,7 +74,7 @@ pub fn check(entry: &Entry) -> Result<(), ValidationError> {
     }
 }
 
-/// Rejects Envoy extensions that are marked as required or can reject requests.
+/// Rejects an Envoy extension if the extension is marked as required or is able to deny requests.
 ///
 /// # Errors
 /// The list contains such an extension. The error names the extension and the remedy.

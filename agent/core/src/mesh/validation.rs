@@ -20,7 +20,8 @@ pub enum ValidationError {
     /// A regular expression is malformed or too large.
     #[error("invalid regular expression {pattern:?}: {cause}")]
     Regex { pattern: String, cause: regex::Error },
-    /// An error inside a block. `prefix` is the block's path, followed by any separator.
+    /// An error inside a block. `prefix` is the block's path, including the separator that follows the path, if there
+    /// is one.
     #[error("{prefix}{cause}")]
     Nested { prefix: String, cause: Box<ValidationError> },
 }

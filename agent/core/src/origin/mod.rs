@@ -122,7 +122,7 @@ pub struct PluginAccess {
 pub struct SecretFile {
     /// The file that contains the value.
     pub path: PathBuf,
-    /// The authors that may refer to the secret, in addition to configuration files.
+    /// The authors that may refer to the secret. Configuration files may refer to it without being listed here.
     pub usable_by: UsableBy,
 }
 
@@ -169,7 +169,7 @@ pub enum Denial {
     /// Reading a secret is denied. See [`Effect::ReadSecret`].
     #[error("Permission denied: this check may not use the secret {secret:?}: {remedy}")]
     Secret {
-        /// The name in the reference.
+        /// The name of the secret that the check refers to.
         secret: String,
         /// The change that would permit the use of the secret.
         remedy: String,

@@ -15,7 +15,7 @@ pub(super) const CAUSES_LISTED_MAX: usize = 6;
 /// The maximum number of nodes or services listed per cause.
 const NAMES_PER_CAUSE_MAX: usize = 3;
 
-/// The maximum length of a cause's check output in characters, about 3 lines.
+/// The maximum length of the check output shown for a cause, in characters. This is about 3 lines of text.
 const OUTPUT_CHARACTERS_MAX: usize = 500;
 
 /// A check that needs an operator's attention.

@@ -78,7 +78,7 @@ impl Counts {
     }
 
     /// Returns the condition of a service with these instance counts. The service is failing only if at least half of
-    /// its instances are failing. In a large fleet, such as 300 sites, a few instances are always down.
+    /// its instances are failing, because a few instances are always down in a large fleet, such as one with 300 sites.
     pub(super) fn of_service(&self) -> Condition {
         let Counts([failing, ..]) = self;
         let all: u32 = self.0.iter().sum();

@@ -1,7 +1,7 @@
 //! Health summaries for the web UI: what is failing, where, why and since when.
 //!
-//! An [`Overview`] covers every service and node in about 10% of the size of the full check list, which matters on
-//! mobile connections. A [`ServiceDetail`] covers one service with its full check output.
+//! An [`Overview`] covers every service and node, but is only about 10% as large as the full list of checks. The
+//! smaller size matters on mobile connections. A [`ServiceDetail`] covers one service with its full check output.
 
 mod cause;
 mod condition;
@@ -61,7 +61,7 @@ pub struct ServiceRow {
     pub tags: BTreeSet<String>,
     /// The current condition.
     pub condition: Condition,
-    /// The history of instance counts per condition. The last entry is current.
+    /// The number of instances in each condition, over time. The last entry holds the current counts.
     pub story: Timeline<Counts>,
 }
 

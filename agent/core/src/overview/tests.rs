@@ -79,7 +79,7 @@ fn maintenance_is_not_a_failure() {
 }
 
 #[test]
-fn unreadable_nodes_and_services_are_filtered_out() {
+fn nodes_and_services_are_hidden_if_the_caller_lacks_read_permission() {
     let mut trial = StateHarness::new();
     register_node(&mut trial, "n1", &[("secret", Critical, "down"), ("web", Passing, "")]);
     register_node(&mut trial, "n2", &[("web", Critical, "")]);

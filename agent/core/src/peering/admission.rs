@@ -15,7 +15,7 @@ pub enum AdmissionError {
     /// No peering has the presented ID.
     #[error("{}", DisconnectReason::Deleted.to_wire())]
     Deleted,
-    /// The secret does not match the current token.
+    /// The presented secret does not match the secret of the current peering token.
     #[error("the peering token was used already or replaced by a newer one: generate a new token")]
     InvalidSecret,
     /// The cluster claims a trust domain that this cluster or another peer already uses.

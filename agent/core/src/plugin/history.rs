@@ -1,6 +1,6 @@
 //! The recent values that one plugin check has measured, for the web UI's plots.
 //!
-//! A series takes 4 bytes per run, so 500 checks with 3 series each need about 1 MB.
+//! A series takes 4 bytes per run. For 500 checks that each have 3 series, the histories need about 1 MB.
 
 use std::collections::VecDeque;
 
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn old_runs_and_series_that_have_no_recent_values_are_evicted_from_the_history() {
+    fn the_history_evicts_old_runs_and_any_series_without_recent_values() {
         let mut history = History::default();
         history.record(instant_at(0), [gauge("once", 1.0)].into_iter(), 9);
         for run in 1..=RUNS_MAX {

@@ -156,7 +156,7 @@ pub struct DeliveryError {
 }
 
 impl DeliveryError {
-    /// Creates an error that is retried after the usual backoff.
+    /// Creates an error for a delivery that can be retried after the usual backoff.
     pub fn temporary(cause: impl ToString) -> DeliveryError {
         DeliveryError { message: cause.to_string(), retry: Retry::Soon }
     }

@@ -136,8 +136,8 @@ impl Challenge {
     }
 }
 
-/// Returns the scopes for a token request. Uses the challenge's scopes (`challenged`) if there are any, and otherwise a
-/// scope for `repository`.
+/// Returns the scopes for a token request. `challenged` holds the scopes from the registry's authentication challenge.
+/// Uses those scopes if there are any, and otherwise a scope for `repository`.
 ///
 /// The challenge's scopes take precedence, because a registry that is served under a path prefix uses a different
 /// repository name than the client does. This function adds `actions`, such as `pull,push`, to each repository scope,

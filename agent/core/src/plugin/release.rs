@@ -1,9 +1,9 @@
 //! Plugin releases: a component together with its precompiled variants, by engine version and CPU architecture.
 //!
 //! The component is stored under the plugin's name, as in lictor 0.6. The release file is stored as an ordinary plugin
-//! file under a second name, [`store_name`], and uses the component's digest as its version. Servers of any lictor
-//! version therefore store and prune releases by the same rules as other plugin files, and releases need no Raft
-//! command of their own.
+//! file under a second name, [`store_name`], with the component's digest as the file's version. Servers of any lictor
+//! version therefore apply the same storage and pruning rules to release files as to other plugin files, and no
+//! separate Raft command is needed for releases.
 //!
 //! ```text
 //! release file: "lictor-release-1", the Manifest in postcard, then each variant's compressed code in manifest order
@@ -147,7 +147,7 @@ pub struct Manifest {
     pub version: String,
     /// The summary that the component declares.
     pub summary: String,
-    /// The variants, in the order of their code in the file.
+    /// The variants, in the order in which their code appears in the release file.
     pub variants: Vec<Variant>,
 }
 

@@ -107,7 +107,8 @@ impl<V: Clone + PartialEq> Rollout<V> {
         self.candidate.as_ref().map(|candidate| (&candidate.version, candidate.trials_passed))
     }
 
-    /// The last rejected version and the reason, as long as the plugin's source still selects that version.
+    /// Returns the last rejected version and the reason for the rejection. The rejection is remembered as long as the
+    /// plugin's source still selects that version.
     pub fn last_rejection(&self) -> Option<(&V, &str)> {
         self.refused.as_ref().map(|(version, reason)| (version, reason.as_str()))
     }

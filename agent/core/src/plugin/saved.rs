@@ -17,7 +17,8 @@ const FORMAT: u32 = 1;
 pub enum Provenance {
     /// The file came from the `path` in the `plugin` configuration block.
     Path,
-    /// The directory of bundled plugins. These files are not copied, because they are upgraded with the agent.
+    /// The file came from the directory of bundled plugins. Bundled files are not copied, because they are upgraded
+    /// together with the agent.
     Bundled,
     /// The file was published to the servers. Holds the file's signature, if any.
     Published(Option<Signature>),

@@ -16,7 +16,7 @@ pub const DOMAIN_SEPARATION_PREFIX: &[u8] = b"lictor plugin signature v1\0";
 /// The first word of a `.sig` file. The public key and the signature follow in base64.
 pub const FILE_MAGIC: &str = "lictor-plugin-signature-v1";
 
-/// The PKCS#8 encoding of an Ed25519 key, up to the seed (RFC 8410, section 7).
+/// The bytes that precede the seed in the PKCS#8 encoding of an Ed25519 key (RFC 8410, section 7).
 const PKCS8_PREFIX: [u8; 16] = [0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20];
 
 /// An Ed25519 public key that identifies a signer.
@@ -62,7 +62,7 @@ impl Signature {
         bytes
     }
 
-    /// Whether the signature is valid for its key and the file with this digest.
+    /// Whether this is a valid signature, made with the claimed signer's key, of the file that has this digest.
     pub fn verifies(&self, digest: &Digest) -> bool {
         self.is_valid_in_domain(DOMAIN_SEPARATION_PREFIX, digest)
     }

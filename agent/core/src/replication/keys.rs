@@ -28,7 +28,8 @@ pub struct Rule {
     pub source: String,
     /// The local key prefix. Defaults to `source`.
     pub destination: Option<String>,
-    /// Source prefixes whose keys are neither replicated nor deleted locally.
+    /// The key prefixes in the source datacenter that are excluded. Keys under these prefixes are not replicated, and
+    /// the corresponding local keys are not deleted.
     #[serde(default)]
     pub exclude: Vec<String>,
 }

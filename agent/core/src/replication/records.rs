@@ -26,7 +26,8 @@ pub(crate) const SOURCE_DATACENTER_FIELD: &str = "SourceDatacenter";
 /// The maximum total document size per command, in bytes. A single larger document gets its own command.
 const COMMAND_TEXT_BYTES_MAX: usize = 256 << 10;
 
-/// A set of record changes. Datacenters that run adjacent versions exchange this type, so fields may only be appended.
+/// A set of record changes. This type is exchanged between datacenters that may run adjacent lictor versions, so the
+/// only allowed change is to append fields.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct RecordChanges {
     /// The IDs of all records, or `None` if this is an incremental update without deletions.
@@ -98,9 +99,9 @@ pub fn plan(
         if known.is_some_and(|known| !is_copy(&known) || is_same(&known)) {
             continue;
         }
-        // In the source datacenter, a name may have moved from one record to another. In that case, delete the replica
-        // that still holds the name. The record that lost the name has changed too, so the plan writes its replica
-        // again.
+        // In the source datacenter, this record may have taken its name from another record. In that case, delete the
+        // other record's replica, which still holds the name. The other record has changed too, so the plan writes that
+        // replica again.
         let holder = copy.names.first().and_then(|name| state.document_named(document.collection, name).value);
         match holder.filter(|holder| holder.id != document.id) {
             Some(holder) if !is_copy(&holder) => in_the_way.push(describe(&record)),

@@ -15,9 +15,9 @@ use super::escapes::escaped_forms;
 use super::{HIDDEN, Secret};
 use crate::health::spec::CheckKind;
 
-/// The minimum length, in bytes, of a secret that is redacted wherever it occurs. A shorter value can occur in ordinary
-/// text, so it is redacted only where it appears together with its name. This minimum does not apply to the value of a
-/// `secret` block.
+/// The minimum length, in bytes, that a secret must have to be redacted wherever it occurs. A shorter value could also
+/// be part of ordinary text, so such a value is redacted only where it appears together with its name. This minimum
+/// does not apply to the value of a `secret` block.
 const SECRET_BYTES_MIN: usize = 4;
 
 /// The maximum number of strings that one redactor searches for.

@@ -105,9 +105,10 @@ pub enum Command {
     Documents(Vec<DocumentOp>),
     /// A chunk of a snapshot. The last chunk replaces the state with the snapshot.
     Restore(RestoreChunk),
-    /// A chunk of a snapshot, as in [`Command::Restore`], but with a higher limit on the snapshot's size. This command
-    /// also merges the snapshot with the running state to avoid lockouts. Agents from either state can still connect.
-    /// The running ACL tokens are kept if the snapshot is from before the ACL bootstrap.
+    /// A chunk of a snapshot, as in [`Command::Restore`], but with a higher limit on the snapshot's size. To avoid
+    /// lockouts, this command also merges the snapshot with the current state. Agents that belong to the datacenter in
+    /// either the snapshot or the current state can still connect. The current ACL tokens are kept if the snapshot was
+    /// taken before the ACL bootstrap.
     Recover(RestoreChunk),
     /// Atomically apply the desired state from a hub.
     ApplyBundle(Vec<BundleOp>),

@@ -218,13 +218,13 @@ pub struct Documents {
     names: OrdMap<Key, String>,
     /// The expiring documents, soonest first.
     expiries: OrdMap<(UnixMs, Key), ()>,
-    /// The change indexes of each collection that has ever changed.
+    /// For each collection that has ever changed, the Raft indexes of its latest changes.
     indexes: OrdMap<Collection, DocumentIndexes>,
     /// The index of the last change that affects permissions. It is cached, because every request reads this index.
     permissions_index: Index,
 }
 
-/// The change indexes of a collection.
+/// The Raft indexes of a collection's latest changes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DocumentIndexes {
     /// The index of the last change to any document.
@@ -291,7 +291,8 @@ impl Documents {
         self.insert(document);
     }
 
-    /// Sets the change indexes to `index` for every collection in `self` or `other`, as if its documents were replaced.
+    /// Sets both change indexes of every collection in `self` or `other` to `index`, as if all documents in those
+    /// collections had been replaced.
     pub(super) fn mark_replaced(&mut self, other: &Documents, index: Index) {
         let collections: Vec<Collection> = self.indexes.keys().chain(other.indexes.keys()).copied().collect();
         for collection in collections {

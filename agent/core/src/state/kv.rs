@@ -1,7 +1,7 @@
 //! The KV store: its rules and queries.
 //!
 //! This module owns the tables `kv`, `tombstones`, `kv_directories`, `session_keys` and `lock_delays`. A query for a
-//! deleted key returns the index of the key's tombstone. Queries for missing keys and prefixes return at least the
+//! deleted key returns the index of the key's tombstone. A query for a prefix or for a missing key returns at least the
 //! index of the newest reaped tombstone, so no query index ever decreases.
 
 mod directories;
@@ -65,8 +65,9 @@ impl State {
         }
     }
 
-    /// Returns the entries written and the keys deleted under `prefix` since an index. Returns `None` if the index is
-    /// too old to compute the changes. Topic: `KvPrefix`.
+    /// Returns the entries that were written and the keys that were deleted under `prefix` after the index `since`.
+    /// Returns `None` if the changes cannot be computed, because `since` is too old or is greater than the state's
+    /// index. Topic: `KvPrefix`.
     pub fn kv_changes_since(&self, prefix: &str, since: Index) -> Option<(Vec<Arc<KvEntry>>, Vec<String>)> {
         if since < self.indexes.tombstones_reaped.max(1) || since > self.index {
             return None;

@@ -229,8 +229,8 @@ impl Write<'_> {
         self.state.plugins[name].versions[0].digest
     }
 
-    /// Returns a plugin's versions with the selected version first. Once a newer version is published, the currently
-    /// selected version is the likeliest rollback target.
+    /// Returns a plugin's versions with the selected version first. The selected version comes first because it is the
+    /// likeliest rollback target after a newer version is published.
     fn plugin_versions_selected_first(&self, plugin: &Arc<Plugin>) -> Vec<PluginVersion> {
         let mut versions = plugin.versions.clone();
         if let VersionSelector::Version(at) = self.state.resolve_plugin(plugin).wanted {

@@ -3,7 +3,7 @@
 //! - keys and values match a plain map;
 //! - every invariant of [`super::invariants`] holds after every command;
 //! - no query's index is zero or decreases;
-//! - when a query's result changes, its index advances and a touched topic wakes its blocking queries;
+//! - when a query's result changes, its index advances and the command touches a topic that the query watches;
 //! - a snapshot decodes to the original state, and corrupt input never causes a panic.
 //!
 //! If a record family has its own commands, its tests check those commands with [`check_no_change_is_missed`] and

@@ -30,9 +30,10 @@ pub const SAVED_STATE_BYTES_MAX: u64 = (1 << 36) - 1;
 /// The maximum snapshot size that [`super::Command::Restore`] accepts, in bytes.
 pub const RESTORE_COMMAND_BYTES_MAX: u64 = 1 << 30;
 
-/// The number of staged chunks that are joined into one allocation. This many chunks exceed 16 MiB. In the static
-/// binaries, the allocator returns such a large allocation to the system as soon as it is freed (see `cross/binary`). A
-/// small allocation may stay resident after another thread frees it, which would double the peak memory of a restore.
+/// The number of staged chunks that are joined into one allocation. The number is large enough that the allocation
+/// exceeds 16 MiB. In the static binaries, the allocator returns such a large allocation to the system as soon as it is
+/// freed (see `cross/binary`). A small allocation may stay resident after another thread frees it, which would double
+/// the peak memory of a restore.
 const CHUNKS_PER_BLOCK: usize = 65;
 
 /// [`RESTORE_CHUNK_BYTES`] as a `usize`.

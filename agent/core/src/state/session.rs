@@ -122,8 +122,8 @@ impl Write<'_> {
         for id in session.node_checks.iter().chain(&session.service_checks) {
             match self.state.checks.get(&(node.clone(), id.clone())) {
                 None => return Err(Refusal::MissingCheck(id.clone())),
-                // Accept a `session` check that tracks this session's name, even if it is critical: creating the
-                // session makes the check pass.
+                // Accept a critical check if it has the type `session` and tracks this session's name, because creating
+                // the session makes the check pass.
                 Some(check) if self.state.is_session_check_for_name(check, &session.name) => {}
                 Some(check) if check.status == Status::Critical => return Err(Refusal::CriticalCheck(id.clone())),
                 Some(_) => {}

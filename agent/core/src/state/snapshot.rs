@@ -15,7 +15,8 @@ pub(crate) const SNAPSHOT_VERSION: u8 = 1;
 /// The maximum record size, in bytes. This limit is far above the largest configurable KV value.
 pub(crate) const RECORD_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// A generous allowance for the memory of a record beyond its stored size: its struct, allocations and index entries.
+/// A generous estimate of the memory that a record uses in addition to its stored size. The estimate covers the
+/// record's struct, allocations and index entries.
 const RECORD_OVERHEAD_BYTES: u64 = 512;
 
 const DECODE_ERROR_LABEL: &str = "snapshot";

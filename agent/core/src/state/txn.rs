@@ -304,8 +304,8 @@ impl Write<'_> {
     }
 }
 
-/// Checks the precondition of a CAS verb: `wanted` must match `at`, which is the record's modify index or `None` for a
-/// missing record. On success, returns `false` if the verb deletes the record, and `true` otherwise.
+/// Checks the precondition of a CAS verb: the expected index `wanted` must match the record's modify index `at` (`None`
+/// for a missing record). Returns `Ok(false)` if the verb deletes the record, and `Ok(true)` if it keeps the record.
 fn check_cas_and_keeps_record(verb: CatalogVerb, what: &str, at: Option<Index>, wanted: Index) -> Result<bool, String> {
     match verb {
         CatalogVerb::Get | CatalogVerb::Set => Ok(true),

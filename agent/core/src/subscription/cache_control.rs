@@ -14,8 +14,8 @@ pub struct CacheControl {
 }
 
 impl CacheControl {
-    /// Parses directives that are separated by commas or spaces, and ignores unknown ones. Returns `None` if a number
-    /// of seconds is invalid.
+    /// Parses directives that are separated by commas or spaces, and ignores unknown directives. Returns `None` if the
+    /// value of `max-age` or `stale-if-error` is not a valid number of seconds.
     pub fn parse(header: &str) -> Option<CacheControl> {
         let mut control = CacheControl::default();
         for directive in header.to_ascii_lowercase().split([',', ' ', '\t']) {

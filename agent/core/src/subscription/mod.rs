@@ -101,7 +101,7 @@ pub enum Base {
         removed: Vec<InstanceKey>,
     },
     /// The instances that have not changed since the version in the subscriber's cursor. The server sends this variant
-    /// if it does not have that version.
+    /// if it does not have the cursor's version to compare with.
     Resume {
         /// The unchanged instances; `None` for all.
         unchanged: Option<Vec<InstanceKey>>,

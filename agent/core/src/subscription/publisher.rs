@@ -35,7 +35,7 @@ pub struct Version {
     pub index: Index,
     /// The topics that signal the next change.
     pub topics: Vec<Topic>,
-    /// Whether a change to an instance of another service can advance the index without signaling `topics`.
+    /// Whether a change to an instance of another service can advance `index` without touching any of the `topics`.
     pub has_shared_index: bool,
     /// The instances, keyed by their registered service name. The map can have several keys, because the proxies of one
     /// service can be registered under different names.

@@ -80,7 +80,7 @@ impl Subscriber {
         let mut update = self.fetch(publisher, state, token);
         let view = match View::with_update_applied(self.view.as_ref(), &self.subject, update.clone(), usize::MAX) {
             // A terminating gateway can become one of the subject's instances without any change to the gateway's node.
-            // The subscriber then needs a snapshot.
+            // The view can then diverge, so the subscriber requests a snapshot.
             Err(UpdateError::Diverged)
                 if state
                     .instances
@@ -138,7 +138,7 @@ fn command() -> impl Strategy<Value = Command> {
 
 proptest! {
     #[test]
-    fn a_subscribers_view_always_equals_a_direct_read_of_the_state(steps in prop::collection::vec((command(), 0..16u8), 1..60), first in 0..4usize) {
+    fn the_view_of_a_subscriber_always_equals_a_direct_read_of_the_state(steps in prop::collection::vec((command(), 0..16u8), 1..60), first in 0..4usize) {
         let tokens = [None, token_reading_all_except(Kind::Node, "a"), token_reading_all_except(Kind::Service, "proxy"), token_reading_all_except(Kind::Service, "web")];
         let (mut trial, mut servers) = (StateHarness::new(), [Publisher::new(1), Publisher::new(2)]);
         let mut subscribers = [false, true].map(|connect| Subscriber { subject: Subject::new("web", connect).unwrap(), view: None });
@@ -245,7 +245,7 @@ fn the_publisher_remembers_a_limited_number_of_versions_and_services() {
 }
 
 #[test]
-fn a_view_serves_only_cached_queries_while_its_subscription_is_down() {
+fn a_view_serves_only_queries_with_the_cached_parameter_while_the_subscription_is_down() {
     let at = |seconds| Instant::START + Duration::from_secs(seconds);
     let blocking = Query { index: 5, accepts_outdated: false, is_due: false, is_impatient: false };
     let cached = Query { index: 0, accepts_outdated: true, ..blocking };

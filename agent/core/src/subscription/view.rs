@@ -51,7 +51,7 @@ pub struct View {
     pub cursor: Cursor,
     /// The `X-Consul-Index` of responses.
     pub index: Index,
-    /// The index of the last update that did more than advance `index`.
+    /// The index of the last update that changed the view, ignoring updates that only advanced `index`.
     pub changed_index: Index,
     /// Whether responses are always indented.
     pub pretty: bool,

@@ -80,7 +80,8 @@ fn concatenated_digests(parts: &[&[u8]]) -> Vec<u8> {
 pub struct CacheValue {
     /// The response, in a format that the caller chooses.
     pub bytes: Vec<u8>,
-    /// A digest that is equal for responses with the same content. `None` keeps the response off the disk.
+    /// A digest that is equal for responses with the same content. If it is `None`, the response is not written to
+    /// disk.
     pub fingerprint: Option<[u8; 32]>,
 }
 
@@ -150,8 +151,9 @@ impl RemoteCache {
             Some(_) => _ = self.remove_datacenter(now, name),
             None => {}
         }
-        // Sites have a lower name limit, which leaves capacity for WAN pool datacenters. A new site name triggers no
-        // disk write until shutdown, because the site registry also stores the name.
+        // A site is added only while the cache holds fewer than half the maximum number of names, which leaves capacity
+        // for WAN pool datacenters. A new site name triggers no disk write until shutdown, because the site registry
+        // also stores the name.
         let (limit, urgency) = match relation {
             DatacenterLinkKind::Pool => (DATACENTER_NAMES_MAX, Urgency::Required),
             DatacenterLinkKind::Fleet => (DATACENTER_NAMES_MAX / 2, Urgency::Shutdown),

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 /// server, with the status "left".
 const PRUNED_TAG: &str = "pruned";
 
-/// A server of any datacenter. Whenever one of its fields changes, `life` changes too.
+/// A server of any datacenter. Whenever one of its fields changes, its generation (`life`) changes too.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Server {
     /// The node name and the datacenter: `n1.dc1`.
@@ -66,7 +66,8 @@ impl Identity for Server {
     }
 }
 
-/// The sort key of an update about one server. The greatest revision wins; the fields are in order of precedence.
+/// The sort key that orders the updates about one server. The update with the greatest key wins. The fields are
+/// compared in declaration order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Revision {
     life: u64,

@@ -62,8 +62,8 @@ pub enum Input {
         /// Whether to remove the server from member lists too.
         prune: bool,
     },
-    /// Sends an empty message to a neighbor to prompt a response. A neighbor that runs version 0.6 and has marked this
-    /// server as failed reports that status only in response to a message.
+    /// Sends an empty message to a neighbor to prompt a response. If a version 0.6 neighbor has marked this server as
+    /// failed, it reports that status only in response to a message.
     Poll(Arc<str>),
     /// The set of excluded datacenters may have changed.
     ExclusionsChanged,
@@ -372,15 +372,15 @@ impl Pool {
             return None;
         }
         if !server.is_pruned() && is_excluded(&server.datacenter) {
-            // Prune an excluded server only if it is down. A live server is still connected to another datacenter, and
-            // would refute every tombstone.
+            // Prune a server of an excluded datacenter only if the server is down. A live server is still connected to
+            // another datacenter, and would refute every tombstone.
             return is_down.then(|| server.tombstone(true));
         }
         let is_known = known.is_some_and(|known| known.id() == server);
         if is_down && is_known && !server.leaves && self.route(&server.name).is_some() {
-            // The update marks a server as failed, but this server can still reach it. The update may come from a
-            // partitioned member, which reports all other members as failed. Instead of applying the update, notify the
-            // reported server, which then refutes the failure and stays available.
+            // The update marks `server` as failed, but a route to `server` still exists. The update may come from a
+            // partitioned member, which reports all other members as failed. Instead of applying the update, notify
+            // `server`, which then refutes the failure and stays available.
             let bytes = to_bytes(&self.header(server, Message::TurnUndead));
             effects.outputs.push(Output::Send { to: server.clone(), bytes });
             return None;
@@ -420,7 +420,8 @@ impl Pool {
             if header.src == *self.me() {
                 self.incarnation = header.src_incarnation;
             }
-            // foca 2.0 sends a failure notification even to a member that has refuted the suspicion in time.
+            // foca 2.0 sends a failure notification even to a suspected member that has refuted the suspicion in time.
+            // Detect such a notification, so that it can be dropped.
             let is_refuted = header.message == Message::TurnUndead
                 && self.foca.iter_members().any(|member| *member.id() == header.dst);
             if header.message != Message::Gossip && !is_refuted {

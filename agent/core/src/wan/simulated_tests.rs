@@ -67,7 +67,7 @@ struct World {
     wrong: Vec<String>,
     /// The bytes of gossip between datacenters.
     wan_bytes: usize,
-    /// The observed departures, each as the observing server and the server that it marked as failed or left.
+    /// The observed departures. In each pair, the first server has marked the second server as failed or left.
     departures: Vec<(Name, Name)>,
     /// The datacenter that the hub excludes.
     excluded: &'static str,

@@ -58,7 +58,7 @@ impl Settings {
         Ok(())
     }
 
-    /// Whether this server would bootstrap a new cluster, or belongs to a cluster other than the one that issued
+    /// Returns `true` if this server would bootstrap a new cluster, or if it belongs to a cluster that did not issue
     /// `invitation`.
     async fn conflicts_with_inviting_cluster(
         &self,

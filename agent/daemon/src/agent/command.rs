@@ -84,7 +84,7 @@ struct StartupConfig {
     memory_limit: Option<u64>,
     manager: ServiceManager,
     updates: UpdateDependencies,
-    /// Signals that the updater needs a restart.
+    /// The updater signals this when it needs the agent to restart.
     restart: Arc<Notify>,
 }
 

@@ -11,7 +11,7 @@ use agent_raft::disk::memory::MemoryDisk;
 use agent_raft::disk::open::{OnDamage, OpenError};
 use agent_runtime::env::BoxFuture;
 
-/// Opens the storage whose behavior in a power cut matters.
+/// Opens the storage that must behave correctly in a power cut: the Raft log and the last known data.
 pub trait Disks: Send + Sync {
     /// Opens the log under `data_dir`, or an in-memory log if there is no data directory (`-dev`).
     ///

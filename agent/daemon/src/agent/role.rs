@@ -16,7 +16,8 @@ use super::disks::Disks;
 use super::server::{self, ServerParts};
 use super::{AgentError, BackgroundTasks, Settings};
 
-/// The role-specific resources that the operating system can deny. They are acquired before the disk is opened.
+/// The role-specific resources whose acquisition can fail with an operating system error. They are acquired before the
+/// disk is opened.
 pub(super) enum RoleResources {
     Server(Box<server::ServerResources>),
     Client(ClientParts),

@@ -32,7 +32,8 @@ use super::{AgentError, BackgroundTasks, Settings};
 /// The capacity of the channel that sends session renewals to the leader's timers. Senders wait when it is full.
 const RENEWAL_QUEUE_CAPACITY: usize = 1024;
 
-/// The server resources that the operating system can deny. They are acquired before Raft starts.
+/// The server resources whose acquisition can fail with an operating system error. They are acquired before Raft
+/// starts.
 pub(super) struct ServerResources {
     store: Arc<Store>,
     levels: Arc<FeatureLevels>,

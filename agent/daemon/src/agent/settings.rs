@@ -45,7 +45,8 @@ pub struct Settings {
     pub adjustable: ReloadableSettings,
     /// The certificate from the built-in CA, if the agent was invited.
     pub issued: Option<IssuedCertificate>,
-    /// The CA with which this server forms a new cluster, if `lictor init` prepared it as the first server.
+    /// The CA with which this server forms a new cluster. Set if `lictor init` prepared this server as the cluster's
+    /// first server.
     pub first_server: Option<FirstServer>,
     /// The advertised RPC address.
     pub rpc_address: SocketAddr,
@@ -405,8 +406,8 @@ fn metric_collectors(telemetry: &config::checked::Telemetry) -> Vec<Collector> {
     found.into_iter().filter_map(|(address, kind)| Some(Collector { kind, address: address.clone()? })).collect()
 }
 
-/// Scales Raft's timeouts for slow hosts. At the default multiplier of 5, the timeouts are about as short as Consul's
-/// with a multiplier of 1.
+/// Scales Raft's timeouts for slow hosts. With the default `multiplier` of 5, the timeouts are about as short as those
+/// that Consul uses with a multiplier of 1.
 fn raft_timing(multiplier: u32) -> Timing {
     let Timing { heartbeat, election_min, election_max } = Timing::default();
     // The default multiplier is 5, as in Consul. With that value, this formula doubles the base timeouts and so halves

@@ -76,7 +76,8 @@ async fn track_plugin_memory_shortage(api: &Api) {
     .await;
 }
 
-/// Reports a shortage of `resource` for as long as `signal` keeps changing or `is_short` is true for its value.
+/// Reports a shortage of `resource` while `signal` keeps changing, or while `is_short` returns `true` for the signal's
+/// value.
 async fn track_intermittent_shortage<T>(
     api: &Api,
     resource: Resource,

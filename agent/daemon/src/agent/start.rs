@@ -95,7 +95,7 @@ impl Agent {
     }
 }
 
-/// The parts that most subsystems need, and that therefore exist first.
+/// The parts that are created first, because most subsystems need them.
 struct SharedParts {
     audit: Option<Arc<AuditLog>>,
     metrics: Arc<Metrics>,

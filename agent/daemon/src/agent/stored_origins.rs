@@ -18,7 +18,8 @@ use tokio::time::sleep;
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(60));
 
 /// Resolves the token of each unprivileged registration. If the token has `agent:write`, changes the registration's
-/// origin to administrator. Returns when every token has been resolved or has no registrations left.
+/// origin to administrator. Returns when each token is either resolved or not used by any remaining unprivileged
+/// registration.
 pub(super) async fn promote_registrations_with_agent_write(api: Arc<Api>) {
     if !api.access.settings.enabled {
         return;

@@ -108,7 +108,8 @@ async fn run_template_runner_loop(
     fence: Option<Arc<RevisionFence>>,
     mut controls: mpsc::Receiver<Control>,
 ) {
-    // Wait until the API has started. Before that, the agent's own services may be missing from the catalog.
+    // Wait until the catalog has this agent's first check results, or until that wait times out. During startup, the
+    // agent's own services may be missing from the catalog.
     tokio::select! {
         biased;
         () = api.wait_for_first_check_results() => {}

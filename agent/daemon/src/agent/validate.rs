@@ -31,8 +31,9 @@ async fn validate_agent_tls(settings: AgentTlsSettings) -> Result<(), AgentError
         return Ok(());
     }
     match AgentTls::open(settings, None).await {
-        // Accept a missing setting, because an issued certificate may replace a certificate file. Validation does not
-        // load the issued certificate, because loading may write to disk to repair the certificate's stored copies.
+        // Accept a missing setting, because the agent may use an issued certificate instead of a certificate file.
+        // Validation does not load the issued certificate, because loading may write to disk to repair the
+        // certificate's stored copies.
         Ok(_) | Err(ConfigError::MissingSetting(_)) => Ok(()),
         Err(error) => Err(AgentError::Tls(error.to_string())),
     }

@@ -14,7 +14,8 @@ use super::kubeconfig::ApiServer;
 /// The time limit for the whole listing.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The number of addresses at which the listing stops. The agent learns of the other members through gossip.
+/// The pod listing stops once it has found this many addresses. The agent learns of the remaining members through
+/// gossip.
 const ADDRESSES_MAX: usize = 32;
 
 /// The page size of the pod listing. It is small, so that a page stays well below the size limit of a response.

@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn server_selection_ignores_servers_outside_the_hubs_sites_and_requires_exactly_one_site() {
+    fn server_selection_requires_exactly_one_matching_site_that_belongs_to_the_hub() {
         let lan = [server(1, "shop", &["other", "hub"]), server(2, "office", &[]), server(3, "bakery", &["hub"])];
         let shop = Ok(vec![SocketAddr::from(([10, 0, 0, 1], 8300))]);
         assert_eq!(select_site_servers(&lan[..2], "hub", None), shop);

@@ -4,7 +4,7 @@
 //! state therefore cannot delete the backups that are needed for a restore. Backups are ordered by Raft index, because
 //! the clock may be wrong.
 //!
-//! Archives that would distort this order are renamed, which excludes them from rotation.
+//! An archive that would distort the order by Raft index is renamed, and rotation ignores renamed archives.
 
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Read, Write};
@@ -173,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_backup_from_an_earlier_process_is_up_to_date_only_if_it_has_the_same_records_as_the_state() {
+    fn an_inherited_backup_is_current_only_if_its_records_match_the_state() {
         let temporary = tempfile::tempdir().unwrap();
         let directory = Directory::new(temporary.path(), "node", 1);
         let mut state = State::default();

@@ -47,7 +47,7 @@ pub async fn run(api: Arc<ServerApi>, settings: BackupSettings) {
     api.backup.store(Some(Arc::new(status)));
     let directory =
         Arc::new(Directory::new(&settings.directory, &api.identity.node_name, wait_for_cluster_id(&api).await));
-    // If the directory is unreadable, the first run reports that.
+    // Ignore an error here, because the first backup run reports an unreadable directory.
     let mut newest = run_on_directory(&directory, Directory::newest_backup_if_intact).await.unwrap_or_default();
     let mut wait = Duration::ZERO;
     if let Some(backup) = newest.as_ref().filter(|backup| !backup.is_pending) {

@@ -140,10 +140,10 @@ fn an_agent_rejects_a_command_without_a_client_certificate() {
 }
 
 #[test]
-fn ca_file_may_be_the_self_signed_agent_certificate() {
+fn a_command_accepts_a_self_signed_agent_certificate_as_the_ca_file() {
     let folder = tempfile::tempdir().unwrap();
     let key = KeyPair::generate().unwrap();
-    // A self-signed CA certificate, as `openssl req -x509` generates.
+    // Create a self-signed CA certificate like the one that `openssl req -x509` generates.
     let mut wanted = CertificateParams::new(vec!["agent.test".to_owned()]).unwrap();
     wanted.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let certificate = wanted.self_signed(&key).unwrap();

@@ -18,7 +18,7 @@ pub(super) fn with_command_hint(help: String, group: &str, args: &[String]) -> S
     format!("{}\n\nUnknown command `{prefix}{}`.{advice}", help.trim_end(), word.escape_debug())
 }
 
-/// Returns the lines that follow the usage text after `error`; empty unless a flag is unknown.
+/// Returns a hint to print after the usage text. The hint is empty unless `error` reports an unknown flag.
 pub(super) fn flag_hint(error: &FlagError, flags: &[FlagSpec]) -> String {
     let FlagError::Undefined(name) = error else { return String::new() };
     let advice = spelling::closest(name, flags.iter().map(|flag| flag.name))

@@ -6,7 +6,8 @@ use agent_core::acl::Default as ByDefault;
 
 use super::build::Reader;
 
-/// The config keys of each agent token. The newest key is listed last and takes precedence.
+/// The config keys of each agent token. Each list ends with the newest key name, which takes precedence over the legacy
+/// names.
 const AGENT_TOKEN_CONFIG_KEYS: [(TokenUse, &[&str]); 6] = [
     (TokenUse::Default, &["acl_token", "acl.tokens.default"]),
     (TokenUse::Agent, &["acl_agent_token", "acl.tokens.agent"]),

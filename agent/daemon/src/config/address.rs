@@ -107,7 +107,8 @@ pub(super) fn parse_recursors(texts: &[String], host: &[Interface]) -> Result<Ve
 /// Parses a recursor: an IP address or host name with an optional port, 53 by default.
 ///
 /// # Errors
-/// The address is invalid. Only the message for a Unix socket matches Consul's.
+/// Fails if the address is invalid. The error message for a Unix socket matches Consul's, but the message for other
+/// invalid addresses does not.
 fn parse_recursor(text: &str) -> Result<Recursor, ConfigError> {
     if text.starts_with("unix://") {
         return Err(ConfigError::new(format!("DNS Recursors cannot be unix sockets: {text}")));

@@ -23,8 +23,8 @@ pub(super) struct BlockKeys {
     pub is_exact: bool,
 }
 
-/// Returns the valid keys of every block, except for templates and config entries. The decoders of those two know their
-/// own keys.
+/// Returns the valid keys of every block, except for templates and config entries. The template decoder and the config
+/// entry decoder have their own lists of keys.
 pub(super) fn all() -> Vec<BlockKeys> {
     let words = |keys: &'static str| keys.split(' ').collect::<Vec<_>>();
     let mut lenient = vec![

@@ -172,7 +172,8 @@ pub struct NetworkConfig {
     pub ports: Ports,
 }
 
-/// Port numbers. `None` disables a port. Zero lets the OS choose the port, but a config file never produces zero.
+/// Port numbers. `None` disables a port. `Some(0)` lets the OS choose the port, but a config file cannot produce that
+/// value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ports {
     /// DNS.

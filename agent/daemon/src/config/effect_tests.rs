@@ -9,7 +9,8 @@ use serde_json::{Value, json};
 use super::schema::{self, KeySupport, Kind};
 use super::*;
 
-/// Loads a base configuration plus `key`, dropping warnings. Returns `None` if the value is rejected.
+/// Loads a base configuration with one additional setting, which `key` gives as a path and a value. Discards warnings.
+/// Returns `None` if the value is rejected.
 pub(crate) fn load_with_key(
     key: Option<(&str, &Value)>,
 ) -> Option<(Config, Definitions, Vec<Watch>, Option<agent_template::Settings>)> {

@@ -1,7 +1,7 @@
 //! Fallbacks for configured addresses that the host does not have yet.
 //!
-//! The fallbacks let a device that boots without a network still serve its local processes. On a host with a network, a
-//! missing address is an error, which is reported when the agent tries to bind the address.
+//! With the fallbacks, a device that boots without a network can still serve its local processes. On a host with a
+//! network, a missing address is an error, which is reported when the agent tries to bind the address.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -38,8 +38,8 @@ impl<'a> AddressFallbacks<'a> {
         is_missing
     }
 
-    /// Returns the loopback address if the host is offline and does not have the one address that `text` specifies.
-    /// Returns `None` otherwise.
+    /// Returns the loopback address if the host is offline and `text` is either a single address that the host lacks or
+    /// an expression that matches no address. Returns `None` otherwise.
     pub(super) fn loopback_fallback(&mut self, key: &str, text: &str) -> Option<IpAddr> {
         if self.is_unresolved_expression(key, text) {
             return Some(LOOPBACK);

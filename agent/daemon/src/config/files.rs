@@ -13,9 +13,9 @@ const DIRECTORY_FILES_MAX: usize = 10_000;
 /// The variable that holds a container's inline configuration.
 pub(crate) const LOCAL_CONFIG_VARIABLE: &str = "CONSUL_LOCAL_CONFIG";
 
-/// The variable that the container entrypoint sets if it cannot write [`LOCAL_CONFIG_VARIABLE`] to a file. The value is
-/// the path that the file would have had. The agent then reads the inline configuration as if that file existed, so the
-/// merge order is the same even if the directory is read-only.
+/// The variable that the container entrypoint sets if it cannot write the contents of [`LOCAL_CONFIG_VARIABLE`] to a
+/// file. The entrypoint sets it to the path that the file would have had. The agent then reads the inline configuration
+/// as if that file existed, so the merge order is the same even if the directory is read-only.
 pub(crate) const LOCAL_CONFIG_PATH_VARIABLE: &str = "LICTOR_LOCAL_CONFIG_PATH";
 
 /// Merges each file in `paths` into `document`, in order. A directory expands to its files, sorted by name.

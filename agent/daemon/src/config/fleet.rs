@@ -12,14 +12,16 @@ use serde_json::{Map, Value};
 
 use super::build::Reader;
 
-/// The limits on what definitions from a hub may do. By default, no files, commands or plugin grants are allowed.
+/// The limits on definitions that come from a hub. By default, such definitions may not write files, run commands or
+/// use plugin grants.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FleetLimits {
     /// The hub that provides the desired state.
     pub hub: Option<String>,
     /// The directories in which templates may write.
     pub template_directories: Vec<PathBuf>,
-    /// The commands that templates and checks may name: a shell line, or a program with its arguments.
+    /// The commands that templates and checks may run, by name. Each command is either a shell command line or a
+    /// program with its arguments.
     pub commands: BTreeMap<String, Vec<String>>,
     /// The widest grants that a plugin from the hub may have.
     pub plugin_allow: Grants,

@@ -52,7 +52,7 @@ fn decode_fragment(source: &str, text: &str) -> Result<Document, ConfigError> {
     }
 }
 
-/// Whether a site with this `wan.hub_policy` would reject every later release.
+/// Whether a site would reject every later release if its `wan.hub_policy` were set to the given policy.
 fn locks_out_releases(hub_policy: &str) -> bool {
     let permissions = HubPermissions::new(Some(&parse(hub_policy, RuleSyntax::Current).unwrap_or_default()));
     Part::ALL.iter().any(|part| permissions.require(Access::Write, Resource::Key(part.key()), "").is_err())

@@ -66,7 +66,7 @@ pub(super) fn read_gossip_settings(reader: &mut Reader<'_>, host: &[Interface]) 
 }
 
 /// Returns the entries of a join list, with go-sockaddr expressions expanded. An expression that matches no address is
-/// left unexpanded, so that each join attempt reports it.
+/// left unexpanded, so that each join attempt reports an error for that expression.
 pub(super) fn expanded_join_addresses(document: &Document, key: &str, host: &[Interface]) -> Vec<String> {
     let expand = |entry: String| {
         let is_expression = entry.contains("{{") && provider_name(&entry).is_none();

@@ -172,8 +172,9 @@ fn load_with_interfaces(given: &ParsedFlags, host: &[Interface]) -> Result<Loade
     build_loaded_config(&document, dev, host, warnings)
 }
 
-/// Returns the address that a newly started agent would advertise. Returns `None` while any address, including a listen
-/// address, would still be a temporary fallback. An agent that started without a network polls this function.
+/// Returns the address that a newly started agent would advertise. Returns `None` if that agent would still need a
+/// temporary fallback for at least one address, even for a listen address. An agent that started without a network
+/// polls this function.
 pub(crate) fn current_advertise_address(given: &ParsedFlags) -> Option<IpAddr> {
     if agent_core::host_address::is_offline(&interfaces::advertise_candidates(&interfaces::all())) {
         return None;

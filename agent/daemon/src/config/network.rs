@@ -93,7 +93,8 @@ fn read_bind_address(reader: &Reader<'_>, fallbacks: &mut AddressFallbacks<'_>) 
     if let Some(loopback) = fallbacks.loopback_fallback("bind_addr", text) {
         return Ok(loopback);
     }
-    // Report a host name with the error for an empty address, as Consul does.
+    // If `bind_addr` is a host name instead of an IP address, return the same error as for an empty value, as Consul
+    // does.
     address::parse_single_ip("bind_addr", text, fallbacks.host).map_err(|error| match error {
         AddressError::InvalidIp(key, _) => AddressError::Empty(key).into(),
         other => other.into(),

@@ -302,8 +302,8 @@ fn type_check(path: &str, kind: Kind, value: Value, mistakes: &mut DecodeErrors)
         Kind::List => type_check_string_list(path, value, mistakes),
         Kind::Map => type_check_string_map(path, value, mistakes),
         Kind::Any => match value {
-            // Wrap an object under `fleet` in a list. Without the list, a merge of two files would combine the commands
-            // or grants of both objects into one object.
+            // If the value of a `fleet.*` key is an object, wrap the object in a list. Without the list, merging two
+            // files would combine the commands or grants from both files into one object.
             Value::Object(_) if path.starts_with("fleet.") => Some(Value::Array(vec![value])),
             Value::Object(_) | Value::Array(_) => Some(value),
             other => {

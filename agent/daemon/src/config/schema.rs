@@ -31,7 +31,7 @@ pub(crate) enum Kind {
 pub(crate) enum KeySupport {
     /// The key has an effect.
     Used,
-    /// The key has no effect, and a non-default value causes a warning.
+    /// The key has no effect. Setting it to a non-default value causes a warning.
     Ignored,
     /// The key has no effect and causes no warning: the requested behavior always applies, or the key is only a hint.
     NotApplicable,
@@ -46,7 +46,8 @@ pub(crate) struct Key {
     pub default: &'static str,
 }
 
-/// Keys of one group with the same [`Kind`] and [`KeySupport`]. An ignored key may be written as `name=default`.
+/// A table row: keys that have the same enclosing object, [`Kind`] and [`KeySupport`]. An ignored key may be listed
+/// with its default value, as `name=default`.
 struct Row(&'static str, Kind, KeySupport, &'static [&'static str]);
 
 use KeySupport::{Ignored, NotApplicable, Used};

@@ -1,5 +1,4 @@
-//! Reads the `secret` blocks and `shared_ports`. Together with other settings, they make up the
-//! [`agent_core::origin::Policy`].
+//! Reads the `secret` blocks and `shared_ports`. These and other settings make up the [`agent_core::origin::Policy`].
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

@@ -6,7 +6,8 @@ use agent_runtime::env::ListenAddress;
 use super::Config;
 
 impl Config {
-    /// The summary of a running configuration, given its ignored keys and the changes that await a restart.
+    /// Summarizes the running configuration. `ignored` lists the ignored keys, and `restart_required` lists the changes
+    /// that take effect after a restart.
     pub(crate) fn summary(&self, ignored: &[&str], restart_required: &[&str]) -> ConfigSummary {
         let (network, gossip, backup) = (&self.network, &self.gossip, self.backup.as_ref());
         let open_https = network.https.iter().filter(|_| !self.https_tls.verify_incoming);

@@ -23,7 +23,7 @@ impl RawTlsSettings<'_> {
         written.next().unwrap_or_default().to_owned()
     }
 
-    /// Reads a boolean setting. An unset setting counts as true if any of the legacy keys in `old` is true.
+    /// Reads a boolean setting. If the setting is absent, returns whether any of the legacy keys in `old` is true.
     fn is_on(&self, name: &str, old: &[&str]) -> bool {
         let keys = [format!("tls.{}.{name}", self.kind), format!("tls.defaults.{name}")];
         let written = keys.iter().find_map(|key| self.document.bool(key));

@@ -13,7 +13,7 @@ use super::{Config, ConfigError};
 /// Consul's default limit on the age of a server's data. A server with older data refuses to rejoin.
 const REJOIN_AGE_DEFAULT_NS: i64 = 168 * duration::HOUR;
 
-/// The settings that can be rejected. Each is paired with the reference manual's wording of when it is rejected.
+/// The settings that can be rejected, each with the condition for its rejection as worded in the reference manual.
 pub(crate) const REJECTED_SETTINGS: [(&str, &str); 9] = [
     ("partition", "unless it is `default`"),
     ("segment", "unless it is empty"),

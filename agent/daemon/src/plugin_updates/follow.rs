@@ -220,7 +220,7 @@ impl UpdateLoop {
         let _ = self.deps.api.local.send(local::Input::Plugins(self.deps.plugins.config_schemas())).await;
     }
 
-    /// Shows the rollout in `/v1/agent/plugins` and in the report to the leader.
+    /// Publishes the rollout's status, which appears in `/v1/agent/plugins` and in the report to the leader.
     fn publish_status(&self) {
         let candidate = self.rollout.candidate().map(|(version, passed)| (version.to_string(), passed));
         let mut refused =

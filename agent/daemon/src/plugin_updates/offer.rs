@@ -26,14 +26,14 @@ pub(super) const NO_COMPILER_MESSAGE: &str =
 /// A version that a source provides.
 #[derive(Clone)]
 pub struct Offer {
-    /// The version. The agent runs its first artifact.
+    /// The version, which lists its artifacts. The agent runs the first artifact.
     pub version: Version,
     /// The content of each artifact.
     pub files: Vec<Bytes>,
 }
 
 impl Offer {
-    /// A version that consists of one file with this digest.
+    /// Creates an offer that consists of a single file. `digest` is the file's digest.
     pub(super) fn of_file(digest: Digest, file: Bytes, provenance: Provenance) -> Offer {
         let artifact = Artifact { digest, is_precompiled: Host::is_compiled(&file), provenance };
         Offer { version: Version { digest, artifacts: vec![artifact] }, files: vec![file] }

@@ -59,7 +59,8 @@ impl StoreSource {
         StoreSource { fetcher, platform, name, pinned, query, releases, is_first_query, has_record, processed }
     }
 
-    /// Returns the selected version: immediately on the first call, and after a change or a backoff on later calls.
+    /// Returns the selected version. The first call does not wait for a change. Later calls wait for a change, or for
+    /// the backoff after a failure.
     pub(super) async fn next(&mut self) -> Result<Offer, SourceError> {
         let record = self.next_record().await.inspect_err(|_| self.processed = None)?;
         let offer = self.download_selected_version(record.as_ref()).await;

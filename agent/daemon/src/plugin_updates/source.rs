@@ -59,7 +59,8 @@ impl Source {
         }
     }
 
-    /// Returns the next version or error, and the source itself for the following call. Not cancellation safe.
+    /// Returns the next version or error. Also returns the source, so that the caller can call `next` again. Not
+    /// cancellation safe.
     pub(super) async fn next(mut self) -> (Source, Result<Offer, SourceError>) {
         let found = match &mut self {
             Source::File { path, watch } => read_next_file_version(path.clone(), watch).await,

@@ -75,7 +75,7 @@ impl Installation<'_> {
         }
     }
 
-    /// Returns whether the data directory has a published version.
+    /// Returns whether the data directory has a published version of the plugin.
     fn check_published(&self, name: &str, origin: &Origin) -> io::Result<bool> {
         let Some(data_dir) = self.data_dir else { return Ok(false) };
         let directory = Directory::new(data_dir);

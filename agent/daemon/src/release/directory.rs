@@ -13,7 +13,8 @@ use agent_core::fleet::release::{Record, ReleaseRef};
 use agent_runtime::durable_file;
 use serde::{Deserialize, Serialize};
 
-/// The file names of the release record and its copy. If a node lost both files, a hub could replay old releases.
+/// The file names of the release record and its copy. The copy exists because a hub could replay old releases to a node
+/// that has lost its record.
 const RECORD_FILES: [&str; 2] = ["record.json", "record-copy.json"];
 
 /// The directory of a node's releases.

@@ -55,8 +55,8 @@ impl Handover {
     pub(super) fn of_installed_binary(directory: ReleaseDirectory) -> Handover {
         Handover {
             parent: 0,
-            // If the path is unknown, use an empty path. That causes an error only if the installed binary has to be
-            // started.
+            // If the executable's path is unknown, use an empty path. The empty path causes an error only if the
+            // installed binary has to be started.
             installed_binary: std::env::current_exe().unwrap_or_default(),
             installed_version: VERSION.to_owned(),
             directory,
@@ -76,8 +76,8 @@ impl Handover {
         self.launch.selection.agent.as_ref().map(|release| self.directory.plugins(release))
     }
 
-    /// Returns a command that starts the binary selected by `launch`, with this process's arguments and in a new
-    /// process group.
+    /// Returns a command that starts the binary selected by `launch`. The binary receives this process's arguments and
+    /// runs in a new process group.
     pub(super) fn command(&self) -> io::Result<Command> {
         let released = self.launch.selection.agent.as_ref().map(|release| self.directory.binary(release));
         let mut command = Command::new(released.as_ref().unwrap_or(&self.installed_binary));

@@ -10,7 +10,7 @@
 //! ```
 //!
 //! An update never overwrites the installed binary. While the node has a release, the installed binary runs as the
-//! supervisor. Otherwise it runs as the agent.
+//! supervisor. Without a release, the installed binary runs as the agent.
 
 mod directory;
 pub(crate) mod handover;

@@ -29,8 +29,8 @@ use crate::config::Config;
 /// The delay before a failed agent is started again.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 
-/// The number of heartbeats that the agent sends within the silence limit. The supervisor kills an agent that sends
-/// nothing for that long.
+/// The number of heartbeats that the agent sends within the silence limit, which is how long the agent may send nothing
+/// before the supervisor kills it.
 const HEARTBEATS_PER_SILENCE_LIMIT: u32 = 4;
 
 /// Indicates that the node has a release, so this process must run as the supervisor instead of as the agent.

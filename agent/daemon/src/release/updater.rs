@@ -54,7 +54,7 @@ pub struct UpdateDependencies {
 
 impl UpdateDependencies {
     /// Adds the running releases to the agent's gossip identity. During a trial, the agent advertises only the feature
-    /// level of its previous version, which keeps the datacenter's level from rising.
+    /// level of its previous version, so that the datacenter's feature level does not rise.
     pub(crate) fn describe(&self, identity: &mut MemberIdentity) {
         identity.release = self.launch.selection.name();
         identity.level = advertised_feature_level(&self.node, &self.record);
@@ -66,7 +66,7 @@ fn advertised_feature_level(node: &NodeFacts, record: &Record) -> Level {
     previous.unwrap_or(Level::MAX).min(node.compatibility.level)
 }
 
-/// Watches `assignments` and updates the node to each assignment, until the future is dropped.
+/// Watches `assignments` and applies each new assignment to the node. Runs until the future is dropped.
 pub(crate) async fn run_updater(
     api: Arc<Api>,
     deps: UpdateDependencies,

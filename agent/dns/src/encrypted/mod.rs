@@ -55,13 +55,13 @@ impl EncryptedAddresses {
 pub struct EncryptedDns {
     /// The listen addresses.
     pub addresses: EncryptedAddresses,
-    /// The TLS state of the port whose certificate the encrypted DNS listeners present.
+    /// The TLS state of another port. The encrypted DNS listeners present that port's certificate.
     pub certificate: Arc<PortTls>,
     /// The allowed TLS versions and cipher suites.
     pub protocols: Protocols,
 }
 
-/// Binds every address and spawns its server task in `loops`. Returns the protocols and bound addresses.
+/// Binds every address, and spawns the server tasks in `loops`. Returns each bound address with its protocol.
 ///
 /// # Errors
 /// An address cannot be bound. The error names the address.

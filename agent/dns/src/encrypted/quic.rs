@@ -65,8 +65,8 @@ async fn serve_quic_connection(incoming: Incoming, answers: &StreamHandler) -> R
         while questions.try_join_next().is_some() {}
         let answers = answers.clone();
         questions.spawn(async move {
-            // Ignore errors. Either the client has closed the stream, or dropping the stream here closes it, which the
-            // client notices.
+            // Ignore errors, because the client needs no further notice: either the client closed the stream, or the
+            // client sees the stream close when it is dropped here.
             let _ = answer(to, from, &answers).await;
         });
     }

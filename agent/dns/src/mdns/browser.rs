@@ -82,8 +82,8 @@ impl Browser {
         let mut records = decode_records(packet).unwrap_or_default();
         // A TTL of zero withdraws a record.
         records.retain(|record| record.ttl > 0);
-        // Process PTR records first, then SRV records, then addresses, because a record is stored only after the record
-        // that refers to it.
+        // Process PTR records first, then SRV records, then addresses. The order matters because the browser stores an
+        // SRV, TXT or address record only if an already stored record refers to that record.
         records
             .sort_by_key(|record| (record.record_type() != RecordType::PTR, record.record_type() != RecordType::SRV));
         records.into_iter().for_each(|record| self.store(record));
@@ -109,7 +109,7 @@ impl Browser {
                 return;
             }
             RData::A(address) => address.0.into(),
-            // Gossip cannot use a link-local address, which needs an interface.
+            // Skip link-local addresses. They need an interface as well, so gossip cannot use them.
             RData::AAAA(address) if !address.0.is_unicast_link_local() => address.0.into(),
             _ => return,
         };
@@ -140,8 +140,8 @@ impl Browser {
     }
 }
 
-/// Decodes the records of a response, up to the first malformed record. [`Message`] is not used, because it would
-/// reject a whole response that has an empty TXT record, which is common in mDNS.
+/// Decodes the records of a response, up to the first malformed record. [`Message`] is not used for the records,
+/// because it would reject the whole response if a TXT record is empty. Empty TXT records are common in mDNS.
 fn decode_records(packet: &[u8]) -> Option<Vec<Record>> {
     let mut decoder = BinDecoder::new(packet);
     let Header { metadata, counts } = Header::read(&mut decoder).ok()?;

@@ -1,8 +1,8 @@
 //! Multicast DNS (RFC 6762 and RFC 6763). The client browses one service on every interface, for `retry_join`. The
 //! responder implements the `announce` setting.
 //!
-//! Each query is sent from port 5353 and from an ephemeral port. Responses to port 5353 are multicast, which host
-//! firewalls usually accept. Responses to the ephemeral port are unicast, and some responders send only unicast
+//! Each query is sent twice: from port 5353 and from an ephemeral port. The first gets multicast responses, which host
+//! firewalls usually accept. The second gets unicast responses, and is needed because some responders send only unicast
 //! responses.
 
 mod announcement;
@@ -86,7 +86,8 @@ async fn collect_responses(query: &MdnsQuery) -> Result<Browser, String> {
     Ok(browser)
 }
 
-/// Receives the next packet on any socket, and returns the socket's position, the packet's length and its sender.
+/// Receives the next packet on any socket. Returns the socket's index in `links`, the packet's length and the sender's
+/// address.
 async fn receive(links: &[Link], buffer: &mut [u8]) -> Option<(usize, usize, SocketAddr)> {
     poll_fn(|context| {
         for (position, (socket, _)) in links.iter().enumerate() {
@@ -144,8 +145,8 @@ fn open_multicast_socket(interface: u32, is_v4: bool, is_member: bool) -> io::Re
         }
         (SocketAddrV6::new(GROUP_V6, PORT, 0, interface).into(), Ipv6Addr::UNSPECIFIED.into())
     };
-    // If the socket joins the multicast group, bind it to the group's address. Such a socket receives no unicast
-    // packets, which leaves them for any other daemon on the same port, such as Avahi.
+    // If the socket joins the multicast group, bind it to the group's address. The socket then receives no unicast
+    // packets, so those packets still reach any other daemon on the same port, such as Avahi.
     sockopt::set_socket_reuseaddr(&fd, is_member)?;
     rustix::net::bind(&fd, &if is_member { group } else { SocketAddr::new(any, 0) })?;
     Ok((UdpSocket::from_std(fd.into())?, group))

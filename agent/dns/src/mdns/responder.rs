@@ -12,12 +12,13 @@ use socket2::SockRef;
 
 use super::{Announcement, Link, PACKET_BYTES_MAX, PORT, open_multicast_socket, receive, usable_interfaces};
 
-/// The rate limit for multicast responses on one interface, as required by RFC 6762. Each response reaches every
-/// browser.
+/// The rate limit for multicast responses on one interface, as required by RFC 6762. Each multicast response reaches
+/// every host that browses for the service.
 const MULTICAST_RATE: Rate = Rate { per_second: 1.0, burst: 1.0 };
 const UNICAST_RATE: Rate = Rate { per_second: 10.0, burst: 50.0 };
 
-/// The hop limit that RFC 6762 recommends for responses. Routers do not forward the multicast group.
+/// The hop limit that RFC 6762 recommends for responses. Responses still stay on the local link, because routers do not
+/// forward packets for the mDNS multicast group.
 const HOP_LIMIT: u32 = 255;
 
 /// The state of one combination of interface and address family.

@@ -1,4 +1,5 @@
-//! `/v1/acl/bootstrap`: creates the first management token, once, unless the configuration provides that token.
+//! `/v1/acl/bootstrap`: creates the first management token, unless the configuration provides that token. This is a
+//! one-time operation.
 
 use std::path::{Path, PathBuf};
 

@@ -102,7 +102,8 @@ pub fn forwarding_target_datacenter<'a>(api: &'a ServerApi, request: &Request) -
         path if path.starts_with("/v1/internal/ui/rights/") => (Collection::AclToken, request.path_after_pattern()),
         _ => return Ok(None),
     };
-    // Tokens from a login are always stored in this datacenter.
+    // Do not forward requests for tokens that were created by a login, because those tokens are always stored in this
+    // datacenter.
     let is_own = api.store.read(|state| is_bootstrapped(state) || state.document(collection, id).value.is_some());
     if is_own || request.has_parameter("authmethod") || !api.access.enforces_acls(&api.store) {
         return Ok(None);

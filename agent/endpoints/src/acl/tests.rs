@@ -103,8 +103,8 @@ async fn protected_routes_return_no_data_to_a_token_without_permissions() {
     let Api::Server(server) = &*world.api else { unreachable!("it is a server") };
     let index = server.store.snapshot().index;
     let mut wrong = Vec::new();
-    // The route table marks the routes that need no permission. In addition, every token may read itself and its
-    // permissions.
+    // Skip the routes that need no permission, which the route table marks. Also skip these two routes, because every
+    // token may read itself and its permissions.
     let own = ["/v1/acl/token/self", "/v1/internal/acl/rights"];
     for route in routes::all_routes() {
         let is_register = route.pattern.starts_with("/v1/catalog/") && route.method == Method::PUT;
@@ -128,7 +128,7 @@ async fn protected_routes_return_no_data_to_a_token_without_permissions() {
 }
 
 #[tokio::test]
-async fn list_responses_are_filtered_by_acls_and_include_the_filtered_header() {
+async fn list_responses_are_filtered_by_acls_and_a_header_reports_the_filtering() {
     let world = AclTestAgent::with_sample_data().await;
     let rules =
         "key \"a/b\" { policy = \"read\" }\nservice \"db\" { policy = \"read\" }\nnode \"n2\" { policy = \"read\" }";
@@ -267,7 +267,7 @@ async fn a_blocking_query_is_authorized_again_before_it_returns() {
 }
 
 #[tokio::test]
-async fn connecting_to_a_peers_proxy_requires_service_read() {
+async fn a_tunnel_to_a_proxy_in_a_peer_cluster_requires_service_read_permission() {
     use crate::mesh::proxy::open_outbound_tunnel;
     use agent_cluster::rpc::frame::ProxyAddress;
     use agent_core::wan::target::RemoteTarget;

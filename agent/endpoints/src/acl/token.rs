@@ -75,8 +75,8 @@ fn has_service_identity(token: &Record, service: &str) -> bool {
         || token.list_field("TemplatedPolicies").iter().any(is_templated)
 }
 
-/// Adds the fields of `?expanded`: the token's roles, the policies of the token and of its roles, and the defaults of
-/// this server.
+/// Adds the fields that `?expanded` requests: the token's roles, the policies of the token and of its roles, and this
+/// server's ACL defaults.
 fn add_expanded_fields(api: &ServerApi, state: &State, token: &Record, view: &mut Value) {
     let roles =
         Vec::from_iter(token.string_list_field("Roles").filter_map(|id| Record::by_id(state, Collection::AclRole, id)));

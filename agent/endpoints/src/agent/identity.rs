@@ -16,7 +16,7 @@ use crate::routes::{Route, route};
 use crate::view::{CoordinateView, MemberView};
 use crate::{AgentIdentity, Api, ReloadableSettings};
 
-/// Lictor's own version. Clients use [`API_VERSION`] for feature detection.
+/// Lictor's own version. For feature detection, clients use [`API_VERSION`] instead.
 const LICTOR_VERSION: &str = env!("CARGO_PKG_VERSION");
 
 pub(crate) const ROUTES: &[Route] = &[

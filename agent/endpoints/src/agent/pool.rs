@@ -46,8 +46,8 @@ async fn join(api: &Api, request: &Request) -> Result<Response, ApiError> {
             return Err(ApiError::internal("only servers can join other datacenters: send this request to a server"));
         };
         if is_invitation {
-            // Accepting an invitation makes this datacenter trust another datacenter's CA, so it requires `acl:write`,
-            // just like creating an invitation.
+            // Require `acl:write`, as for creating an invitation, because accepting an invitation makes this datacenter
+            // trust another datacenter's CA.
             request.require(Access::Write, Resource::Acl)?;
         }
         server.wan.join(request.path_after_pattern()).await.map_err(ApiError::internal)?;

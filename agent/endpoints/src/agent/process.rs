@@ -15,7 +15,7 @@ use crate::read::check_namespace;
 use crate::routes::{Route, route};
 use crate::{Api, autopilot, gauges};
 
-/// The number of log lines buffered per client. The logger drops further lines.
+/// The number of log lines buffered per client. While the buffer is full, the logger drops new lines.
 const MONITOR_BUFFERED_LINES_MAX: usize = 64;
 
 pub(crate) const ROUTES: &[Route] = &[

@@ -117,7 +117,8 @@ impl RequestDetails {
     }
 }
 
-/// Whether the path names a stored token by its accessor ID. Any other ID may be a secret that was sent by mistake.
+/// Whether the path names a stored token by its accessor ID. Any other ID in the path may be a token secret that the
+/// client sent by mistake.
 fn names_token_by_accessor(api: &Api, request: &Request) -> bool {
     let Some(id) = request.path.strip_prefix("/v1/acl/token/") else { return false };
     stored_token(api, id.strip_suffix("/clone").unwrap_or(id)).is_some()

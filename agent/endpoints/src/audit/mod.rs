@@ -91,7 +91,7 @@ impl AuditedRequest {
     }
 
     async fn record<T>(self: Box<Self>, api: &Api, answer: BoxFuture<'_, T>, status_of: fn(&T) -> StatusCode) -> T {
-        // The token is identified first, because the request may delete it.
+        // Identify the token before the request runs, because the request may delete the token.
         let auth = caller::identify(api, &self.token.0).await;
         let mut event = Event::start(api.env.uuid(), auth, self.details);
         write(&self.log, api, &mut event);

@@ -1,8 +1,8 @@
 //! Hides token secrets that a client has put in the wrong part of a URL.
 //!
-//! Generated secrets are UUIDs, but so are the IDs that an event must show. Clients easily confuse the two in requests
-//! for ACL routes and unknown routes. In those requests, a UUID is recorded only if it is known to be an ID. In all
-//! other requests, a UUID is recorded unless it is known to be a secret.
+//! Generated secrets are UUIDs, but so are the IDs that an audit event must show. Clients easily confuse secrets and
+//! IDs in requests for ACL routes and unknown routes. In those requests, a UUID is recorded only if it is known to be
+//! an ID. In all other requests, a UUID is recorded unless it is known to be a secret.
 
 use agent_compat::go::uuid_error;
 use agent_core::acl::record::Record;

@@ -272,7 +272,7 @@ mod tests {
         assert_eq!((&state["Healthy"], &server["Healthy"]), (&json!(true), &json!(true)), "{state}");
     }
 
-    /// This case is not among the responses recorded from Consul, because Consul reports no servers for the first 2 s.
+    /// The expected body is not a recorded Consul response, because Consul reports no servers for the first 2 s.
     #[tokio::test]
     async fn a_single_server_is_healthy_with_zero_failure_tolerance() {
         let response = get_from_single_server("/v1/operator/autopilot/health").await;

@@ -80,8 +80,8 @@ async fn answer_list(
     Ok(read_list(api, request, options, topics, list).await?.into_catalog_response())
 }
 
-/// Adds the cache headers to the response to a `?cached` read. The response does not come from an agent cache, so the
-/// headers always report a miss.
+/// Adds the cache headers to `response` if the request has `?cached`. The response does not come from an agent cache,
+/// so the headers always report a miss.
 pub(super) fn add_cache_miss_headers(request: &Request, mut response: Response) -> Response {
     if request.has_parameter("cached") {
         response.set_header("x-cache", "MISS");

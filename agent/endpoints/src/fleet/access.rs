@@ -100,8 +100,8 @@ fn definition_needs(kind: ItemKind, content: &[u8]) -> Vec<RequiredPermission> {
         return vec![RequiredPermission::WriteAcls];
     };
     // Require `acl:write` if the definition refers to a node's secret, because a check can send that secret to any
-    // address and no ACL rule covers such secrets. The escape `$${` also requires `acl:write`, because placeholders
-    // could complete it to form such a reference.
+    // address and no ACL rule covers such secrets. Also require `acl:write` for the escape `$${`, because the escape
+    // could become a secret reference when placeholders are expanded.
     let text = body.to_string();
     if text.contains("${secret:") || text.contains("$${") {
         return vec![RequiredPermission::WriteAcls];
@@ -119,7 +119,7 @@ fn definition_needs(kind: ItemKind, content: &[u8]) -> Vec<RequiredPermission> {
         return vec![RequiredPermission::WriteAllServices];
     };
     let names = services.iter().flat_map(|spec| [Some(spec.service.name.clone()), spec.service.proxy_destination()]);
-    // A placeholder can stand for any name.
+    // A name that contains a placeholder can expand to any name, so it needs write access to all services.
     let need = |name: String| {
         if name.contains("${") { RequiredPermission::WriteAllServices } else { RequiredPermission::WriteService(name) }
     };

@@ -46,8 +46,8 @@ pub(super) async fn run_on_state<T: Send + 'static>(
 }
 
 /// Waits until this server's state is current, and then fails if this datacenter is a site. A site must not accept
-/// uploads: they would share a collection with its hub's blobs, so a sweep of unused blobs would delete the hub's
-/// blobs.
+/// uploads, because it would store them in the same collection as its hub's blobs. A sweep of unused blobs would then
+/// delete the hub's blobs.
 pub(super) async fn catch_up_and_require_hub(api: &ServerApi) -> Result<(), ApiError> {
     api.server().barrier().await?;
     match api.store.read(|state| state.hubs().next().map(|(hub, _)| hub.to_owned())) {

@@ -1,4 +1,4 @@
-//! `/v1/internal/hub-definitions`: a site's client agents get the definitions that the hub has assigned to them.
+//! `/v1/internal/hub-definitions`: serves a site's client agents the definitions that the hub has assigned to them.
 
 use std::sync::Arc;
 

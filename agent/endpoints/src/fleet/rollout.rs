@@ -52,8 +52,8 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     if !options.filter.is_empty() {
         return Err(ApiError::bad_request("?filter= is not supported for rollouts"));
     }
-    // Raise the response's index to that of the latest failure in the history. A late failure arrives in a site's
-    // report, which has no Raft index, so the index must come from the failure's history event.
+    // Use at least the index of the latest failure event in the fleet's history. A site can report a failure late, and
+    // site reports have no Raft index, so the index must come from the history event.
     let query = |state: &State| QueryResult {
         index: state.documents_change_index(Collection::Rollout).max(history::latest_failure_index(state)),
         value: rollout_status(api, state),
@@ -132,9 +132,9 @@ async fn advance_rollout(api: &ServerApi, request: &Request, action: Action) -> 
     apply_rollout_action(api, request, action, |latest| require_same_rollout(&authorized, latest)).await
 }
 
-/// Undoes the latest rollout. The caller chooses no content, and so needs no permissions for items. Undoing a complete
-/// rollout that changed an ACL policy needs `acl:write`, because it could bring back permissions that the rollout has
-/// revoked.
+/// Undoes the latest rollout. The caller needs no permissions for items, because the caller cannot choose which
+/// revision is restored. Undoing a complete rollout that changed an ACL policy needs `acl:write`, because the undo
+/// could bring back permissions that the rollout revoked.
 async fn undo(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     if LimitedCaller::of(request, Kind::Rollout)?.is_none() {
         return apply_rollout_action(api, request, Action::Undo, |_| Ok(())).await;

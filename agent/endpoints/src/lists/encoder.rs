@@ -18,7 +18,7 @@ use super::batch::{Batch, BatchId, Batches};
 /// The amount of work between two yields to the runtime, in bytes of JSON. Encoding this much takes about 0.5 ms.
 const WORK_PER_SLICE_BYTES: usize = 96 << 10;
 
-/// The cost of filtering one record, expressed in bytes of JSON encoded in the same time.
+/// The cost of filtering one record, expressed as the number of JSON bytes that could be encoded in the same time.
 const WORK_PER_RECORD_BYTES: usize = 64;
 
 /// The number of bytes that can be copied in the time that it takes to encode one byte.

@@ -79,7 +79,7 @@ impl ListCache {
         ListCache { bytes_max, entries: Mutex::default(), large_lists, blocking_thread }
     }
 
-    /// Returns the body for a request, at the query's index `wanted` or a later index.
+    /// Returns the body for a request. The body's index is at least `wanted`, which is the query's index.
     pub async fn body(
         &self,
         request: &Request,

@@ -148,8 +148,9 @@ pub async fn answer_peer_query(
                 response.set_static_header(&names::INDEX, index.into());
                 return Ok(response);
             }
-            // The peer's permissions changed during the query, so repeat the query without blocking. For example, the
-            // exports may have changed, or a proxy may have been registered together with a new instance.
+            // Repeat the query without blocking, because the peer's permissions changed while the query ran. The
+            // permissions can change when, for example, the exports change or a proxy is registered together with a new
+            // instance.
             Some(_) => request.query.retain(|(name, _)| name != "index"),
             None => {}
         }

@@ -91,8 +91,9 @@ async fn show_gateway_config(api: &ServerApi, request: &Request) -> Result<Respo
     request.require(Access::Write, Resource::Service(name))?;
     let topics = || api.store.read(|state| state.gateway_topics(kind, name));
     let mut found = read(api, &options, topics, |state| state.gateway_snapshot(kind, name)).await?;
-    // A terminating gateway requires write access to each service, because it needs the service's leaf certificate. A
-    // wildcard covers only the services to which the token has the required access.
+    // A terminating gateway requires write access to each service, because the gateway needs the service's leaf
+    // certificate. A wildcard in the gateway's configuration covers only the services to which the token has the
+    // required access.
     let access = if kind == Kind::TerminatingGateway { Access::Write } else { Access::Read };
     let can_serve = |link: &Link| request.authorizer.allows(access, Resource::Service(&link.service));
     found.value.links.retain(|link| !link.from_wildcard || can_serve(link));

@@ -50,8 +50,8 @@ pub fn forwarding_datacenter(api: &ServerApi, request: &Request) -> Option<Strin
     is_primarys.then(|| primary.to_owned())
 }
 
-/// Whether a new entry is created in the primary datacenter. Without token replication, two conditions must hold: the
-/// primary knows the request's token, and this datacenter has a replication token to replicate the entry back.
+/// Whether a new entry is created in the primary datacenter. Without token replication, the entry is created there only
+/// if the primary knows the request's token and this datacenter has a replication token to replicate the entry back.
 fn should_create_entry_in_primary(api: &ServerApi, token: &str) -> bool {
     let access = &api.access;
     access.settings.token_resolution_datacenter().is_none()

@@ -147,7 +147,7 @@ impl Fetcher {
     ///
     /// # Errors
     /// Returns a [`FetchError`] if the signature is not trusted or the download fails. The signature is checked before
-    /// any lookup.
+    /// the disk cache or the servers are consulted.
     pub async fn fetch(&self, version: &PluginVersion) -> Result<Bytes, FetchError> {
         let digest = version.digest;
         signature::check(&digest, version.signature.as_ref(), &self.trusted)

@@ -100,7 +100,8 @@ pub(super) async fn receive_plugin_report(api: &ServerApi, request: &Request) ->
     Ok(index_response(index))
 }
 
-/// Returns the index of an agent's report. If that index equals `?index`, first blocks until the leadership changes.
+/// Returns the index of an agent's report. If that index equals `?index`, the request first blocks until the leadership
+/// changes or the wait time is over.
 pub(super) async fn watch(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let node = request.path_after_pattern();
     request.require(Access::Write, Resource::Node(node))?;

@@ -61,7 +61,7 @@ async fn api_trusting_keys(keys: &[&SigningKey]) -> Arc<Api> {
 }
 
 #[tokio::test]
-async fn a_pushed_plugin_can_be_read_and_rolled_back_and_removed() {
+async fn a_plugin_can_be_read_and_rolled_back_and_removed_after_it_is_published() {
     let api = synced_api().await;
     let big = [&b"one"[..], &vec![7; CHUNK_BYTES as usize]].concat();
     let one = upload_and_publish(&api, "redis", &big).await;

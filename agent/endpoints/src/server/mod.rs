@@ -43,8 +43,8 @@ use super::{Api, respond, stream};
 /// How long connections may drain at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The maximum number of rejected connections in a lingering close at once. Lingering lets their clients read the
-/// error.
+/// The maximum number of rejected connections that may linger at the same time. A lingering close lets the client read
+/// the error.
 const LINGERING_REJECTIONS_MAX: usize = 256;
 
 /// Consul's message for a client address with too many connections.

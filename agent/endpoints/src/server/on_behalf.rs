@@ -1,4 +1,5 @@
-//! Limits the requests that an agent's HTTP check sends on behalf of the check's author. See [`agent_core::origin`].
+//! Restricts the API requests that come from an agent's HTTP checks. A check sends them on behalf of its author. See
+//! [`agent_core::origin`].
 
 use agent_core::acl::record::ANONYMOUS_SECRET;
 use agent_core::origin::{ApiAccess, ORIGIN_HEADER};
@@ -7,8 +8,8 @@ use agent_http::message::{ApiError, Request};
 use hyper::StatusCode;
 use hyper::header::{HeaderMap, HeaderValue};
 
-/// If a request's header shows that an HTTP check sent it, prevents the request from using the default token, or
-/// rejects the request.
+/// Restricts a request if its header shows that an HTTP check sent it. A restricted request is either rejected or
+/// prevented from using the default token.
 ///
 /// # Errors
 /// 403 if the check may not request this path.

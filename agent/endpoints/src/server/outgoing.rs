@@ -124,7 +124,7 @@ impl Compressor {
         if let Some((_, cell)) = shared.iter().find(|(other, _)| is_same_buffer(other, body)) {
             return Arc::clone(cell);
         }
-        // Evict the bodies that only this list references, because no later response can use them.
+        // Evict each body whose last reference is in this list, because no later response can use that body.
         shared.retain(|(other, _)| !other.is_unique());
         while shared.len() >= SHARED_BODIES_MAX
             || shared.iter().map(|(other, _)| other.len()).sum::<usize>() > SHARED_BYTES_MAX

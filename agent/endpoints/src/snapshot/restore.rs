@@ -47,7 +47,8 @@ pub(super) async fn restore(api: &ServerApi, request: &Request) -> Result<Respon
     Ok(response)
 }
 
-/// Restores an archive that is still arriving, on any agent. The caller's token has been checked.
+/// Receives the whole archive from `body`, verifies the archive, and then restores it. Any agent can run this function.
+/// The caller's token has already been checked.
 pub async fn restore_upload(api: &Api, request: &Request, body: Incoming) -> Result<Response, ApiError> {
     let spool = spool_upload(api, body).await?;
     let opened = run_blocking(move || {

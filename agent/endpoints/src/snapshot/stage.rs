@@ -95,8 +95,8 @@ pub(super) async fn cancel(api: &ServerApi, request: &Request) -> Result<Respons
 }
 
 /// Proposes a part to Raft. The last part replaces the state. At a hub, the response to the last part explains how the
-/// restore affects the sites. The operator may be unable to query this later, because the restored state may lack the
-/// operator's token.
+/// restore affects the sites. The operator may be unable to request that explanation later, because the restored state
+/// may lack the operator's token.
 pub(super) async fn propose(
     api: &ServerApi,
     request: &Request,

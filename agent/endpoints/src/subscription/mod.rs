@@ -96,7 +96,8 @@ impl Subscriptions {
         self.simple.clear();
     }
 
-    /// Evicts the cached data of a token that this client agent's servers no longer recognize.
+    /// Evicts the data that this client agent has cached for `token`, after its servers have stopped recognizing the
+    /// token.
     pub(crate) fn evict_token(&self, token: &str) {
         self.views.evict_token("", token);
         self.simple.evict_token(token);

@@ -25,8 +25,8 @@ pub(crate) const ROUTES: &[Route] =
 /// How often old versions are evicted while there are subscribers.
 const VERSION_EVICTION_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The delay before an update is sent if the update changes only the index. The delay limits the cost of such updates
-/// while other services keep changing.
+/// How long to delay an update that changes only the index. The delay limits the cost of such updates while other
+/// services keep changing.
 const INDEX_ONLY_UPDATE_DELAY: Duration = Duration::from_secs(2);
 
 /// The maximum number of instances in a delta that is encoded on the runtime thread.
@@ -102,7 +102,7 @@ async fn poll(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
         wait_for_change(api, &poll.subject, &options, !request.is_remote_origin).await;
     }
     // If the subscriber is ahead of this server, first catch up with a consistent read. Otherwise the subscriber would
-    // restart from a smaller index, and that should happen only if the servers have lost data.
+    // restart from a smaller index. Such a restart should happen only if the servers have lost data.
     let is_ahead =
         || poll.cursor.as_ref().is_some_and(|cursor| cursor.state_index > api.store.read(|state| state.index));
     Box::pin(barrier(api, if is_ahead() { Consistency::Consistent } else { Consistency::Default })).await?;

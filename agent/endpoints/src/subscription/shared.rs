@@ -41,7 +41,8 @@ impl InFlightRequests {
         self.0.lock()
     }
 
-    /// Starts a shared request for `key`. If one is already in flight, returns that request as the error.
+    /// Starts a shared request for `key`. If a request for that key is already in flight, returns the existing request
+    /// in `Err`.
     fn start(&self, key: Digest) -> Result<SharedRequestOwner<'_>, Arc<SharedRequest>> {
         let mut flights = self.lock();
         if let Some(flight) = flights.get(&key) {
@@ -68,8 +69,8 @@ impl SharedRequestOwner<'_> {
         self.stop_accepting_queries();
         let is_private = |response: &Response| match index_of(response) {
             Some(sent) => sent == index,
-            // A response without an index comes from a non-blocking route. Its stream may never end, so it is not
-            // shared.
+            // A response without an index comes from a non-blocking route. If its body is a stream, do not share the
+            // response, because the stream may never end.
             None => matches!(response.body, Content::Stream(_)),
         };
         if Arc::strong_count(&self.flight) == 1 || result.as_ref().is_ok_and(is_private) {

@@ -63,8 +63,8 @@ impl<'a> ForwardTarget<'a> {
         Some(ViewKey { datacenter: datacenter.to_owned(), source, token, local_permissions })
     }
 
-    /// Completes when this server sees a change in the token's permissions. This server watches them itself, because
-    /// the remote datacenter may not see the change.
+    /// Completes when this server sees a change in the token's permissions. This server watches the permissions itself,
+    /// because the remote datacenter may not see the change.
     pub(super) async fn permissions_changed(self, request: &Request) {
         let ForwardTarget::Datacenter(server, _) = self else { return std::future::pending().await };
         let mut authorizer = Authorizer::new(request.authorizer.token().to_owned());

@@ -78,7 +78,7 @@ fn check_size(api: &ServerApi, value: &serde_json::Value, ops: &[TxnOp]) -> Resu
     }
 }
 
-/// Rejects an operation that a hub sent if the operation writes a KV key that selects a plugin version for the site.
+/// Prevents a hub's operation from writing a KV key that selects a plugin version for the site.
 fn check_plugin_keys(api: &ServerApi, request: &Request, op: &TxnOp) -> Result<(), ApiError> {
     match op {
         TxnOp::Kv(KvOp::DeleteTree { prefix }) => scope::check_tree_deletion(api, request, prefix),
@@ -96,8 +96,8 @@ fn kv_write_of(op: &TxnOp) -> Option<&KvWrite> {
     }
 }
 
-/// Returns a failure for each operation that the token may not perform. Results that the token may not read are
-/// filtered later instead.
+/// Returns a failure for each operation that the token may not perform. A result that the token may not read causes no
+/// failure, and is filtered out later.
 async fn denied_operations(
     api: &ServerApi,
     request: &Request,

@@ -55,8 +55,9 @@ const ACL_PREFIXES: [&str; 4] = ["/v1/acl/token", "/v1/acl/policy", "/v1/acl/pol
 /// Paths below `/v1/site/NAME/` that a session may read.
 const READABLE_SITE_PATHS: [&str; 3] = ["agent/logs", "agent/metrics", "agent/monitor"];
 
-/// Fleet path prefixes that a session may `PUT` with its page key. These writes admit a device or change what runs on
-/// the sites. A token is required to start a rollout or to change labels or site policies.
+/// The fleet path prefixes to which a session may send a `PUT` request if it presents its page key. These writes admit
+/// a device or change what runs on the sites. Starting a rollout, or changing labels or site policies, requires a token
+/// instead of a session.
 const WRITABLE_FLEET_PREFIXES: [&str; 5] = [
     "/v1/fleet/rollout/pause",
     "/v1/fleet/rollout/resume",

@@ -48,7 +48,8 @@ impl Serialize for AddressesView<'_> {
     }
 }
 
-/// An instance in the format of `/v1/health/service` and `/v1/catalog/node`, where its node is a separate object.
+/// An instance in the format of `/v1/health/service` and `/v1/catalog/node`. These endpoints return the instance's node
+/// as a separate object.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct ServiceView<'a> {

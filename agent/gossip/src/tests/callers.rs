@@ -1,4 +1,4 @@
-//! Sends every message of port 8301 as each kind of caller, and compares the results with `tests/cases/ports.txt`.
+//! Tests which kinds of caller may send each message to port 8301. The expected results are in `tests/cases/ports.txt`.
 
 use rand::SeedableRng;
 use rand::rngs::StdRng;

@@ -169,7 +169,7 @@ proptest! {
     }
 
     #[test]
-    fn a_mutated_request_results_in_either_one_reply_or_a_closed_stream(cut in 0usize..4, changes in prop::collection::vec((0usize..200, any::<u8>()), 0..6),
+    fn a_member_either_replies_once_or_closes_the_stream_after_a_mutated_request(cut in 0usize..4, changes in prop::collection::vec((0usize..200, any::<u8>()), 0..6),
                         tail in prop::collection::vec(any::<u8>(), 0..4)) {
         let mut pool = Pool::with_joined_members(2);
         let body = mutate(wire::Request::Exchange(sample_snapshot()).encode(), cut, &changes, &tail);

@@ -48,8 +48,8 @@ impl Authorizer {
         Authorizer { token: Secret(token), limits: None }
     }
 
-    /// Restricts the request to the resolved permissions. If the permissions are unchanged,
-    /// [`Authorizer::has_denied_access`] keeps its value.
+    /// Restricts the request to the permissions in `found`. If these equal the previous permissions, the flag that
+    /// [`Authorizer::has_denied_access`] returns is not reset.
     pub fn restrict_to_permissions(&mut self, found: Result<TokenPermissions, UnknownToken>) {
         let is_unchanged =
             matches!((&found, self.resolved_permissions()), (Ok(Some(new)), Some(old)) if new.mark == old.mark);

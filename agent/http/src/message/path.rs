@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_normalized_as_in_consul() {
+    fn kv_keys_are_normalized_as_in_consul() {
         for (key, clean) in [
             ("a/b", None),
             ("a/", None),

@@ -47,7 +47,8 @@ fn path_secret(path: &str) -> Option<&str> {
         ("acl", action @ ("info" | "clone" | "destroy")) => Some(path.split_once(action)?.1.trim_matches('/')),
         // Hide this segment, because a user can easily pass a secret ID in place of the accessor ID by mistake.
         ("acl", "token" | "tokens") => segments.next().filter(|id| *id != "self"),
-        // The ID of a prepared query is a credential, because the query runs with its stored token.
+        // The ID of a prepared query is a credential, because the query runs with the token that is stored in the
+        // query.
         ("query", id) => Some(id).filter(is_uuid),
         _ => None,
     }

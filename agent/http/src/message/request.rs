@@ -115,8 +115,8 @@ impl Request {
         self.parameter("format").map_or(self.accepts_prometheus, |format| format == "prometheus")
     }
 
-    /// Returns the node name of the agent that first received the request. `_agent` refers to that node, which is also
-    /// a session's default node. `own` is this agent's name.
+    /// Returns the node name of the agent that first received the request. In a request, `_agent` refers to that node,
+    /// and a session belongs to that node by default. `own` is the node name of the local agent.
     pub fn agent_name<'a>(&'a self, own: &'a str) -> &'a str {
         self.agent.as_deref().unwrap_or(own)
     }
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn the_token_header_overrides_a_bearer_token_which_overrides_the_query_parameter() {
+    fn token_precedence_is_consul_header_then_bearer_token_then_query_parameter() {
         let all = [("x-consul-token", "one"), ("authorization", "Bearer two")];
         assert_eq!(request("/?token=three", &all).authorizer.token(), "one");
         assert_eq!(request("/?token=three", &all[1..]).authorizer.token(), "two");

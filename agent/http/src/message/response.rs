@@ -28,8 +28,8 @@ pub mod names {
     pub static TOKEN_EXPIRES: HeaderName = HeaderName::from_static("x-lictor-token-expires");
     /// The agent's `acl.default_policy`.
     pub static DEFAULT_ACL_POLICY: HeaderName = HeaderName::from_static("x-consul-default-acl-policy");
-    /// A warning that part of a config entry does not have the effect that it specifies. A response can have several of
-    /// these headers.
+    /// A warning that part of a config entry will not take effect as written. A response can have several of these
+    /// headers.
     pub static WARNING: HeaderName = HeaderName::from_static("x-lictor-warning");
     /// The consistency mode of the read.
     pub static CONSISTENCY: HeaderName = HeaderName::from_static("x-consul-effective-consistency");
@@ -59,7 +59,7 @@ impl Response {
         response
     }
 
-    /// Creates a JSON response, indented if the request has `?pretty` or `pretty` is set.
+    /// Creates a JSON response. The JSON is indented if the `pretty` argument is true or the request has `?pretty`.
     pub fn json<T: Serialize + ?Sized>(request: &Request, pretty: bool, value: &T) -> Self {
         Self::encoded_json(Self::json_body(request, pretty, value))
     }

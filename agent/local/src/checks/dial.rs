@@ -19,7 +19,7 @@ const COMMON_SERVICES: &str = "ftp 21/tcp\nssh 22/tcp\ntelnet 23/tcp\nsmtp 25/tc
     http 80/tcp\npop3 110/tcp\nimap 143/tcp\nhttps 443/tcp\nimaps 993/tcp\npop3s 995/tcp";
 
 /// The minimum connect timeout per address when a host name has several addresses, as in Go.
-const COMMON_SERVICE_PORTS: Duration = Duration::from_secs(2);
+const ADDRESS_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 
 /// Opens a connection to `host:port` before `deadline`.
 ///
@@ -43,7 +43,7 @@ pub(super) async fn dial_unless_port_forbidden(
     for (place, address) in addresses.iter().enumerate() {
         let left = deadline.saturating_duration_since(Instant::now());
         let others = u32::try_from(addresses.len() - place).unwrap_or(u32::MAX);
-        let share = (left / others).max(COMMON_SERVICE_PORTS).min(left);
+        let share = (left / others).max(ADDRESS_TIMEOUT_MIN).min(left);
         let error = match timeout(share, TcpStream::connect(address)).await {
             Ok(Ok(stream)) => return Ok(stream),
             Ok(Err(error)) => format!("dial tcp {address}: connect: {}", go_style_os_error(&error)),

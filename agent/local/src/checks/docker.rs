@@ -17,8 +17,8 @@ use super::critical_outcome;
 use super::script::status_of;
 use crate::container_engine::{Engine, EngineError};
 
-/// The interval at which a check polls for the end of the runs that it inherited from an earlier agent process. A check
-/// polls only before its own first run.
+/// The polling interval while a check waits for the runs of an earlier agent process to end. A check polls only before
+/// its own first run.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The maximum number of checks whose runs are remembered. Removed checks leave their entry behind.

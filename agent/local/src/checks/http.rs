@@ -148,7 +148,7 @@ async fn send_hop(
         _ => Box::new(stream),
     };
     let mut stream = BufReader::new(stream);
-    // A server may respond and stop reading before the body is complete, so write errors are ignored.
+    // Ignore write errors, because a server may respond and stop reading before it has received the whole request body.
     if stream.write_all(&message).await.is_ok() {
         let _ = stream.flush().await;
     }

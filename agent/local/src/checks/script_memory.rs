@@ -1,4 +1,4 @@
-//! Kills a check script that leaks memory, before the shortage of memory causes the agent to be killed.
+//! Kills a check script that leaks memory, so that the resulting memory shortage does not get the agent killed.
 //!
 //! Before the kernel's OOM killer acts, the kernel repeatedly evicts the code pages of all processes. On a small
 //! device, these evictions stall the agent for longer than the watchdog timeout, so the agent kills a leaking script

@@ -320,8 +320,8 @@ async fn a_tcp_check_with_tls_passes_only_if_the_handshake_succeeds() {
 async fn a_udp_check_passes_unless_the_port_is_closed() {
     let silent = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let (open, closed) = (silent.local_addr().unwrap(), closed_port());
-    // The check of a port that never responds passes after the timeout. The check of the closed port gets a longer
-    // timeout, because the error may take a moment to arrive.
+    // The silent port's check passes once its timeout expires. The closed port's check gets a longer timeout, because
+    // the "connection refused" error may take a moment to arrive.
     for (address, timeout_ms, expected) in [
         (open, 50, passing_outcome(format!("UDP connect {open}: Success"))),
         (closed, 5_000, critical_outcome(format!("udp {closed}: connection refused"))),

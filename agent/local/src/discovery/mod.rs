@@ -49,7 +49,7 @@ pub struct Status {
     pub error: Option<String>,
     /// The number of consecutive failed runs.
     pub failures: u64,
-    /// The number of services in their grace period.
+    /// The number of services that the plugin has stopped reporting but that stay registered during their grace period.
     pub missing: usize,
     /// The number of results that the last successful run returned but the agent did not register.
     pub rejected: usize,

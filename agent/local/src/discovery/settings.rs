@@ -166,8 +166,8 @@ fn parse_result_policy(name: &str, fields: &Fields<'_>) -> Result<Policy, Decode
     })
 }
 
-/// Parses the list `key` of the `allow` block. A missing list is `None`, and differs from an empty list, which allows
-/// nothing.
+/// Parses the list named `key` in the `allow` block. Returns `None` if the list is missing. A missing list differs from
+/// an empty list, which allows nothing.
 fn parse_allow_list<T>(
     allow: &Fields<'_>,
     key: &str,

@@ -46,7 +46,7 @@ impl Task {
         };
         let mut swaps = slot.version_changes();
         if slot.active_version().is_none() {
-            // Ignore a timeout, because the first run then reports why the plugin is not loaded.
+            // Ignore a timeout: if the plugin is still not loaded, the first run reports the reason.
             let _ = timeout(LOAD_TIMEOUT, swaps.changed()).await;
         }
         loop {

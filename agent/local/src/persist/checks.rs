@@ -36,8 +36,8 @@ impl RecordStore {
         checks
     }
 
-    /// Stores a check. The definition in `checks/tls/` is written before the placeholder is written, and is removed
-    /// only after the placeholder is gone.
+    /// Stores a check. The full definition in `checks/tls/` is written before its placeholder in `checks/`. That
+    /// definition is removed only after the placeholder is gone.
     pub(super) fn store_check(&self, spec: &CheckSpec) -> io::Result<()> {
         if spec.plugin_tls.is_none() {
             write(&self.checks_directory(), &spec.id, spec, Durability::Synced)?;

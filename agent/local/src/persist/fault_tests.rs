@@ -129,8 +129,8 @@ fn capture_directory_image(persist: &RecordStore) -> DirectoryImage {
     paths.map(|path| (path.clone(), fs::read(&path).unwrap(), path.metadata().unwrap().modified().unwrap())).collect()
 }
 
-/// Writes the files of `intact` to disk, with faults in a few, many or all of them. Returns the paths of the damaged
-/// files.
+/// Writes the files of `intact` to disk, and damages a random share of them: a few, many or all. Returns the paths of
+/// the damaged files.
 fn write_with_random_damage(intact: &DirectoryImage, random: &mut SmallRng) -> BTreeSet<PathBuf> {
     let rate = *[0.05, 0.05, 0.1, 0.3, 1.0].choose(random).unwrap();
     let mut damaged = BTreeSet::new();

@@ -2,8 +2,8 @@
 
 /// Why a plugin run produced no result.
 ///
-/// A variant holds a plain string if its message may quote a config or the plugin's output, so that secrets can be
-/// removed from the message.
+/// Messages that may quote a config or the plugin's output are stored as plain strings, so that secrets can be removed
+/// from them.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RunError {
     /// The agent has no version of the plugin to run.

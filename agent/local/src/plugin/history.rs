@@ -33,8 +33,8 @@ struct Store {
 }
 
 struct Entry {
-    /// The digest of the check's plugin and config, or of its script command. If another owner reuses the check ID with
-    /// a different definition, the digest keeps that owner from seeing the earlier values.
+    /// The digest of the check's plugin and config, or of its script command. If someone else registers a different
+    /// check under the same ID, the digest differs, so the new check does not expose the old check's values.
     definition: Digest,
     history: History,
 }

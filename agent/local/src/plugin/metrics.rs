@@ -50,7 +50,7 @@ struct CheckMetrics {
     series: BTreeMap<Series, (MetricKind, f64)>,
 }
 
-/// The maximum number of series per check. Bounds the cardinality of a plugin whose labels never repeat.
+/// The maximum number of series per check. The limit bounds cardinality when a plugin keeps reporting new labels.
 const SERIES_MAX: usize = 256;
 
 /// The maximum number of checks with stored series. A scrape evicts the series of removed checks. If metrics are never

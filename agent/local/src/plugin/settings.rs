@@ -62,8 +62,8 @@ pub enum Origin {
     Hub {
         /// The digest of the version to run.
         digest: Digest,
-        /// Whether the hub has rolled back to an earlier revision. If so, the previously active version skips its trial
-        /// runs.
+        /// Whether the hub has rolled back to an earlier revision. If a rollback selects the previously active version,
+        /// that version skips its trial runs.
         is_undo: bool,
     },
 }
@@ -261,7 +261,7 @@ fn parse_limits(block: &Value) -> Result<Limits, SettingsError> {
     let size = |key: &str, default: u64| fields.get(key).map_or(Ok(default), |value| parse_size_bytes(value, key));
     let time = |key: &str, default: Duration| match fields.get(key) {
         None => Ok(default),
-        // Never guess the unit of a limit.
+        // Reject a time limit that has no unit, instead of guessing the unit.
         Some(value) if lacks_unit(value) => {
             Err(SettingsError::MissingUnit { key: key.to_owned(), value: value.clone() })
         }

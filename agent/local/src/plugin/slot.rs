@@ -162,7 +162,7 @@ impl PluginSlot {
         active.map(Ok).or(rejection.or(state.source_error.map(ActivationError::UnreadableSource)).map(Err))
     }
 
-    /// Resolves when [`PluginSlot::activation_result`] may differ from its value at the time of this call.
+    /// Resolves when the result of [`PluginSlot::activation_result`] may have changed since this function was called.
     pub fn changed(&self) -> impl Future<Output = ()> + Send + '_ {
         let (mut states, mut swaps) = (self.state.subscribe(), self.version_changes());
         async move {
@@ -258,7 +258,8 @@ impl LoadedVersion {
                 let mut unreported = ran.denied;
                 unreported.retain(|clause| !output.contains(clause));
                 if found.status != Status::Passing && !unreported.is_empty() {
-                    // Name the missing grants here, because WASI gives the plugin only an error code.
+                    // Add the missing grants to the check's output. The plugin may not have named them, because WASI
+                    // gives it only an error code.
                     let _ = write!(output, "\nThe plugin {}", unreported.join(", and "));
                 }
                 for error in &found.metric_errors {
@@ -273,9 +274,9 @@ impl LoadedVersion {
         }
     }
 
-    /// Runs the renderer once with the grants of `slot`. `subject` names the template in log lines. Also returns the
-    /// list of the run's catalog reads, even if the run failed. If `hides_values` is set, the error omits the plugin's
-    /// own message, which may quote secret data.
+    /// Runs the renderer once with the grants of `slot`. Returns the result and the catalog reads that the run made;
+    /// the reads are returned even if the run failed. `subject` names the template in log lines. If `hides_values` is
+    /// set, the error omits the plugin's own message, which may quote secret data.
     pub async fn render(
         &self,
         slot: &PluginSlot,

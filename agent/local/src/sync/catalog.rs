@@ -196,8 +196,8 @@ impl Catalog for RaftCatalog {
     fn wait_for_new_server<'a>(&'a self, seen: &'a mut u64) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             let mut leadership = self.consensus.leadership();
-            // The term identifies the leader, because a term has at most one leader. A leader's term is never zero, so
-            // a `seen` of zero matches no leader.
+            // Compare terms to detect a new leader, because a term has at most one leader. A leader's term is never
+            // zero, so if `seen` is zero, any leader counts as new.
             while leadership.leader.is_none() || leadership.term == *seen {
                 leadership = self.consensus.wait_for_leadership_change(&leadership).await;
             }

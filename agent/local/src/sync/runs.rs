@@ -66,8 +66,8 @@ impl RunningProbes {
     }
 }
 
-/// Runs a probe, and retries it while its failure may be caused by resource exhaustion in the agent rather than by the
-/// target.
+/// Runs a probe, and retries it as long as it fails while the agent may be short of resources. Such a failure may be
+/// the agent's fault rather than the target's.
 async fn probe_until_conclusive(prober: &dyn Prober, spec: &CheckSpec) -> Outcome {
     loop {
         let is_failure = |outcome: &Outcome| outcome.status != Status::Passing;

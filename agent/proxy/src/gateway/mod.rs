@@ -44,11 +44,11 @@ pub trait GatewaySource: Send + Sync {
     /// Watches a service that is outside the mesh, and returns its instances on failed nodes.
     fn failed_external_instances(&self, service: &str) -> BlockingQuery<Vec<Endpoint>>;
 
-    /// Watches the gateway's leaf certificate. The certificate is newly signed, so that it has the gateway's current
-    /// DNS names.
+    /// Watches the gateway's leaf certificate. A new certificate is signed for this watch, so that the certificate has
+    /// the gateway's current DNS names.
     fn listener_certificate(&self, gateway: &str) -> BlockingQuery<LeafCertificate>;
 
-    /// Whether `port` on the agent's own host is forbidden as a destination for traffic to the linked `service`.
+    /// Whether the gateway must not forward traffic for the linked `service` to `port` on the agent's own host.
     fn is_local_port_forbidden(&self, service: &str, port: u16) -> bool;
 
     /// Watches the agent's load shedding level; `None` if the agent has no memory limit.

@@ -90,7 +90,7 @@ impl OverloadGuard {
     /// Resolves when memory is so short that open connections must be closed.
     pub async fn until_out_of_memory(&self) {
         let Some(mut level) = self.level.clone() else { return std::future::pending().await };
-        // An error means that the agent is stopping.
+        // Ignore an error, which means that the agent is stopping.
         drop(level.wait_for(|level| level.disconnects_gateway_clients()).await);
     }
 }

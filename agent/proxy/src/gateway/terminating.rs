@@ -100,8 +100,8 @@ struct Target {
 }
 
 impl Target {
-    /// Replaces the proxy's connection pool. If `replacement` is set, it becomes the service that the proxy connects
-    /// to.
+    /// Replaces the proxy's connection pool. If `replacement` is set, the proxy uses that connector for its new
+    /// connections.
     fn reset_connection_pool(&self, replacement: Option<Arc<dyn Connect>>) {
         let mut service = self.service.lock();
         if let Some(replacement) = replacement {

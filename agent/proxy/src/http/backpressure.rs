@@ -1,7 +1,8 @@
 //! Limits what an HTTP/1 connection buffers for a reader that is slow or has stalled.
 //!
-//! hyper uses a single size limit both for message heads and for its buffers. Because that limit must allow a large
-//! head, each stalled body would fill several large buffers, and 200 clients would exceed the memory of a small device.
+//! hyper uses a single size limit both for message heads and for its buffers, and that limit must allow a large head.
+//! Without this module, each stalled body would therefore fill several large buffers, and 200 clients would exhaust the
+//! memory of a small device.
 
 use std::io;
 use std::pin::Pin;

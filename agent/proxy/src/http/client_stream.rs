@@ -59,7 +59,8 @@ impl ClientStream {
         self.0.lock().backpressure.clone()
     }
 
-    /// Whether request number `request` or an earlier request has both `Content-Length` and `Transfer-Encoding`.
+    /// Whether the request with the sequence number `request`, or any earlier request, has both `Content-Length` and
+    /// `Transfer-Encoding`.
     pub fn is_ambiguous(&self, request: u64) -> bool {
         self.0.lock().scanner.is_ambiguous(request)
     }

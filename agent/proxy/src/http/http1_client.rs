@@ -114,9 +114,10 @@ struct ServiceStream {
 }
 
 impl ServiceStream {
-    /// If a write fails because the service has closed the connection, returns the value from `success` instead of the
-    /// error. A service that rejects an upload may close at once, and the write error would hide the service's
-    /// response. Once reading from the service has ended too, write errors are returned unchanged.
+    /// Hides a write error that means that the service has closed the connection, and returns the result of `success()`
+    /// instead. A service that rejects an upload may close at once, and the write error would keep the proxy from
+    /// reading the service's response. Once the input from the service has ended too, write errors are returned
+    /// unchanged.
     fn ignore_early_close<T>(&self, result: io::Result<T>, success: impl FnOnce() -> T) -> io::Result<T> {
         use io::ErrorKind::{BrokenPipe, ConnectionReset};
         match result {

@@ -87,8 +87,8 @@ pub(crate) fn remove_identity_headers(headers: &mut HeaderMap) {
     }
 }
 
-/// Applies header changes to a request. Also filters the trailers, so that the caller cannot send a removed or replaced
-/// header there.
+/// Applies header changes to a request. Also filters the trailers, so that the client cannot send a removed or replaced
+/// header as a trailer.
 pub(crate) fn apply_to_request(changes: &HeaderChanges, head: &mut Parts, body: &mut Body) {
     apply_header_changes(changes, &mut head.headers);
     body.remove_trailers(replaced_header_names(changes));

@@ -28,7 +28,8 @@ use crate::counter::Slot;
 /// The maximum number of concurrent requests per HTTP/2 connection. A server may set a lower limit.
 pub(crate) const STREAMS_PER_CONNECTION: usize = 100;
 
-/// The idle timeout of pooled connections. An unused connection is closed after one to two times this period.
+/// The idle timeout of pooled connections. An unused connection is closed after at least this time, and at most twice
+/// this time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The maximum number of times that a request is resent after a pooled connection turned out to be closed.
@@ -172,8 +173,8 @@ impl Failure {
     }
 
     fn from_send_error(error: &TrySendError<Request<Body>>) -> Failure {
-        // A request that fails because of a graceful (`NO_ERROR`) GOAWAY frame is safe to resend: that frame fails only
-        // the streams that the server has not processed.
+        // A request is safe to resend if it failed because of a graceful (`NO_ERROR`) GOAWAY frame. Such a frame ends
+        // only the streams that the server has not processed.
         let is_unprocessed = |cause: &h2::Error| match cause.reason() {
             Some(h2::Reason::REFUSED_STREAM) => cause.is_remote(),
             Some(h2::Reason::NO_ERROR) => cause.is_remote() && cause.is_go_away(),

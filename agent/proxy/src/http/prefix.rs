@@ -1,4 +1,4 @@
-//! Applies a route's path rewrite to a request, and reverses it in the redirects of the response.
+//! Applies a route's path rewrite to a request, and reverses that rewrite in the redirect URLs of the response.
 
 use agent_core::mesh::routing::{PrefixMapping, Rewrite};
 use hyper::HeaderMap;

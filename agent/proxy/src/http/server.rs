@@ -62,9 +62,11 @@ struct Connection {
     /// The client's stream, if the client speaks HTTP/1.
     http1: OnceLock<ClientStream>,
     requests: AtomicU64,
-    /// The client's private pools, set once the client has authenticated its connection.
+    /// The client's private pools. They are set once the client starts to authenticate its connection with NTLM or
+    /// Negotiate.
     private: OnceLock<PrivatePools>,
-    /// The two sides of an accepted upgrade, and the body that holds the upstream's resources.
+    /// The client's side and the upstream's side of an accepted upgrade, and the response body, which holds the
+    /// upstream's resources.
     tunnel: Mutex<Option<(OnUpgrade, OnUpgrade, Body)>>,
 }
 
@@ -238,8 +240,8 @@ impl Connection {
     }
 
     /// Whether a response rejects a request that the client has not finished sending. The client may then omit the rest
-    /// of the request, so the connection cannot be reused. The exception is a client that authenticates its connection:
-    /// that client needs to keep the connection, so it sends the rest.
+    /// of the request, so the connection cannot be reused. Returns false if the client authenticates its connection
+    /// (NTLM or Negotiate): such a client needs to keep the connection, so it sends the rest.
     fn rejects_unfinished_upload(&self, status: StatusCode) -> bool {
         !status.is_success()
             && self.private.get().is_none()
@@ -309,7 +311,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_stalled_request_ends_sooner_after_a_late_half_close_than_after_an_immediate_one() {
+    async fn a_late_half_close_ends_a_stalled_request_sooner_than_an_immediate_half_close() {
         for (closes_after, ends_after) in [(0, 15), (5, 6)] {
             let ((mut client, server), (_guard, shutdown), started) =
                 (duplex(4096), Shutdown::channel(), Instant::now());

@@ -1,4 +1,5 @@
-//! Ends the connections of callers that have lost power, when other callers are blocked by the connection limit.
+//! Closes the connections of dead callers (callers that have lost power). This happens when other callers are blocked
+//! by the connection limit.
 //!
 //! TCP keeps retransmitting to a dead caller for about 15 minutes. The catalog cannot identify dead callers, because
 //! the proxy does not know which node a connection comes from.
@@ -33,7 +34,7 @@ pub(super) struct DeadCallerDetector {
 }
 
 impl DeadCallerDetector {
-    /// Resolves when a search finds that `caller` is dead. Only searches that finish after this call count.
+    /// Resolves when a search finds that `caller` is dead. Searches that finished before this call are ignored.
     pub async fn until_found_dead(&self, caller: Caller) {
         let address = caller.address.map(|address| SocketAddr::new(address.ip().to_canonical(), address.port()));
         let mut found = self.found.subscribe();

@@ -50,7 +50,7 @@ impl InboundProxy {
         })
     }
 
-    /// Changes the address and the settings of the service for new requests and new TCP connections.
+    /// Changes the service's address and settings. The change applies to new requests and new TCP connections.
     pub fn reconfigure(&self, service: Arc<dyn Connect>, config: InboundSettings) {
         let mut local = self.local.lock();
         *local = Arc::new(local.reconfigured(service, config));

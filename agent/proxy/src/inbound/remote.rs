@@ -1,7 +1,7 @@
 //! Queries the servers to authorize each caller, and caches the decisions for use during outages.
 //!
-//! This is the fallback for servers that provide no inbound policy: Consul, and lictor before 0.7. Those servers deny
-//! every caller whose intention depends on the request.
+//! This module is the fallback for servers that provide no inbound policy: Consul, and lictor before 0.7. If a caller's
+//! intention depends on the request, those servers deny the caller.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,7 +34,8 @@ pub(super) struct RemoteAuthorizer {
     source: Arc<dyn ProxySource>,
     /// Counts the changes that invalidate all decisions.
     pub generation: watch::Receiver<u64>,
-    /// The last decision for each client and peer. During an outage, a decision applies until the generation changes.
+    /// The last decision for each client and peer. During an outage, a cached decision remains valid until `generation`
+    /// changes.
     decisions: Mutex<BTreeMap<(String, String), CachedDecision>>,
     _task: JoinSet<()>,
 }

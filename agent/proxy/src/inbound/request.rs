@@ -20,7 +20,7 @@ use crate::listener::Caller;
 /// The response body for a denied request. It matches Envoy's text, which runbooks for Consul mention.
 const ACCESS_DENIED_BODY: &str = "RBAC: access denied";
 
-/// The requests of one authenticated caller.
+/// Handles the requests of one authenticated caller.
 pub(super) struct InboundRequestHandler {
     proxy: Arc<InboundProxy>,
     pub client: MeshClient,

@@ -89,8 +89,9 @@ impl InstanceGroup {
     }
 }
 
-/// Returns the next result of a query, or `None` if the query's datacenter is unknown. Unlike an outage, `None` means
-/// that the caller must stop using the cached addresses, even though they may still be routable.
+/// Returns the next result of a query, or `None` if the query's datacenter is unknown. On `None`, the caller must stop
+/// using the cached addresses, even though they may still be routable. During an outage, by contrast, the cached
+/// addresses stay in use.
 async fn next_unless_datacenter_removed<T>(
     query: &mut BlockingQuery<T>,
     name: &str,

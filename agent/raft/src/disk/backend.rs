@@ -102,7 +102,7 @@ pub(super) struct Overlay {
 #[derive(Debug)]
 struct OverlayChanges {
     len: u64,
-    /// The length of the prefix of the underlying file that is still visible.
+    /// The number of bytes at the start of the underlying file that are still visible through the overlay.
     file_len: u64,
     /// Changed blocks by offset.
     blocks: BTreeMap<u64, Vec<u8>>,

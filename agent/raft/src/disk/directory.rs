@@ -62,7 +62,7 @@ pub(crate) trait Directory: Send + Sync {
 /// A shared [`Directory`].
 pub(crate) type Dir = Arc<dyn Directory>;
 
-/// Returns a directory that consists of the files of `dir` whose names start with `prefix`.
+/// Returns a view of `dir` that contains only the files whose names start with `prefix`.
 pub(super) fn prefixed_directory(dir: &Dir, prefix: &'static str) -> Dir {
     Arc::new(PrefixedDirectory { dir: Arc::clone(dir), prefix })
 }
@@ -107,7 +107,8 @@ impl Directory for PrefixedDirectory {
 /// Locks an existing directory against other processes until the result is dropped.
 pub(super) fn lock(path: &Path) -> Result<Dir, OpenError> {
     let locked = |file: &Path| {
-        // NFS grants an exclusive lock on a file only if it is open for writing.
+        // Try to open the file for writing first, because NFS grants an exclusive lock only on a file that is open for
+        // writing.
         let handle = fs::File::options().write(true).open(file).or_else(|_| fs::File::open(file));
         let handle = handle.map_err(|source| OpenError::Io { file: file.into(), source })?;
         match handle.try_lock() {

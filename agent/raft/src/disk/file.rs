@@ -83,8 +83,8 @@ impl PendingCommit {
 /// Settings for the log's disk and memory use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Tuning {
-    /// How long a batch stays open under concurrent writes, so that they share one sync and reduce flash wear. A lone
-    /// writer is not delayed.
+    /// How long a batch waits for more writes when there are concurrent writers. The writes then share one sync, which
+    /// reduces flash wear. A lone writer is not delayed.
     pub commit_pause: Duration,
     /// The page cache size, in bytes.
     pub cache_bytes: usize,

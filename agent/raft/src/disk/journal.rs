@@ -173,8 +173,8 @@ pub(super) fn scan(file: &File, log_id: u64, round: u64) -> io::Result<Scan> {
             }
         }
     }
-    // The tail (the blocks after the last complete record) ends at the first intact block of an earlier round. A
-    // complete record would have overwritten that block.
+    // The tail (the blocks after the last complete record) ends at the first intact block of an earlier round. No
+    // complete record extends past that block, because writing the record would have overwritten the block.
     let tail = heads[end..].iter().take_while(|head| head.is_none_or(|head| head.round == round)).count();
     let partial = heads[end..].iter().flatten().find(|head| head.round == round);
     let expected = partial.map(|head| record_block_range(end, head.record_bytes).len());

@@ -135,8 +135,8 @@ fn open_without_modifying(dir: &Dir) -> io::Result<redb::Database> {
     let file = Overlay::new(dir.open(LEGACY_DATABASE_FILE_NAME, Mode::Read)?)?;
     let mut header = [0; HEADER_BYTES];
     file.read(0, &mut header)?;
-    // Force verification only if the last commit was a two-phase commit. Any other commit may be incomplete, so redb
-    // verifies the file anyway.
+    // Force verification only if the last commit was a two-phase commit. After any other kind of commit, redb verifies
+    // the file anyway, because that commit may be incomplete.
     if is_two_phase(&header) {
         force_verification_on_open(&mut header);
         file.write(0, &header)?;

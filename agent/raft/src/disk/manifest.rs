@@ -49,7 +49,7 @@ pub(super) struct Lineage {
     pub log_id: u64,
     /// The number of truncations so far. Each entry is stored with the epoch in which it was appended.
     pub epoch: u32,
-    /// For recent truncations, the first removed index and the epoch that followed.
+    /// The recent truncations. Each pair holds the first removed index and the epoch that began after the truncation.
     truncations: Vec<(u64, u32)>,
 }
 
@@ -107,8 +107,8 @@ pub(super) fn missing_manifest_error(dir: &Dir) -> OpenError {
 pub(super) struct Manifest {
     contents: Arc<Mutex<ManifestContents>>,
     files: Arc<[File]>,
-    /// Whether further updates are rejected. After a failed update, only one copy may be intact. The manifest must then
-    /// be reopened with [`Manifest::store`], which identifies the intact copy.
+    /// Whether further updates are rejected. A failed update may leave just one copy intact. The manifest must then be
+    /// reopened with [`Manifest::store`], which identifies the intact copy.
     is_closed: Arc<AtomicBool>,
 }
 

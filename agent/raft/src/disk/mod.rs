@@ -56,7 +56,7 @@ pub struct DurableRoleState {
     /// Whether the cluster has other voters, from which a damaged log can be restored. `None` until this server is a
     /// member.
     pub has_other_voters: Option<bool>,
-    /// If the server started with an empty log, it must reach this index before it votes.
+    /// The index that the log must reach before this server votes. Applies if the server started with an empty log.
     pub required_index: u64,
     /// Whether acknowledged entries may be missing.
     pub integrity: Integrity,
@@ -91,7 +91,7 @@ pub enum Op {
     Purge {
         /// The last index to delete.
         up_to: u64,
-        /// The encoded log ID of the entry at `random_duration`. The disk keeps this ID after the purge.
+        /// The encoded log ID of the entry at `up_to`. The disk keeps this ID after the purge.
         record: Bytes,
     },
     /// Replaces the vote.
@@ -214,9 +214,9 @@ pub struct StoredSnapshot {
 
 /// Raft's durable storage.
 ///
-/// Ops take effect in the order of their submission; a read sees every op
-/// submitted before it, durable or not. While the disk accepts no writes, log
-/// operations wait and snapshot operations fail. After damage, everything fails.
+/// Ops take effect in the order of their submission. A read sees every op submitted before it, durable or not. While
+/// the disk accepts no writes, log operations wait and snapshot operations fail. Once damage is detected, every
+/// operation fails.
 pub trait Disk: Send + Sync + 'static {
     /// Loads the stored state.
     ///

@@ -53,7 +53,8 @@ pub enum OnDamage {
     Fail,
     /// If the cluster has other voters, set the files aside and start with an empty log. Otherwise fail.
     Repair {
-        /// Whether the configuration implies other voters. Used only if the manifest does not record this.
+        /// Whether the configuration implies that the cluster has other voters. Used only if the manifest does not
+        /// record whether there are other voters.
         expects_other_voters: bool,
     },
 }

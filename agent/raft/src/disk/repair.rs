@@ -95,7 +95,8 @@ pub(super) fn salvage(dir: &Dir, old: Option<&ManifestContents>, apply: bool) ->
     Ok(plan)
 }
 
-/// Finds the longest intact prefix in the current files and, during a repair, in the files that were set aside.
+/// Finds the longest intact prefix of the log. Searches the current files and, if a repair is in progress, also the
+/// files that were set aside.
 fn find_longest_intact_prefix(
     dir: &Dir,
     old: Option<&ManifestContents>,

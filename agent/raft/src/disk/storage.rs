@@ -1,9 +1,9 @@
 //! The open Raft files of a server. This module determines the order in which a batch is written to those files.
 //!
 //! Small batches go to the journal, and a checkpoint moves them to the database. A checkpoint runs when the journal is
-//! full, before the log is read, on every snapshot or purge, and at startup and shutdown. Everything here blocks;
-//! [`super::file`] runs this code on a dedicated thread. After an error the storage must be abandoned, unless only a
-//! snapshot chunk failed.
+//! full, before the log is read, on every snapshot or purge, and at startup and shutdown. All code in this module
+//! blocks, so [`super::file`] runs it on a dedicated thread. After an error, the caller must abandon the storage,
+//! unless only the write of a snapshot chunk failed.
 
 use std::io;
 
@@ -97,7 +97,8 @@ impl Storage {
         Ok(storage)
     }
 
-    /// Starts a new round and epoch, so that the remains of an interrupted write never combine with later writes.
+    /// Starts a new journal round and a new log epoch, so that the remains of an interrupted write never combine with
+    /// later writes.
     fn abandon_partial_writes(&mut self) -> io::Result<()> {
         self.checkpoint(&[])?;
         let next = self.database.last_index()?.map_or(0, |last| last + 1);

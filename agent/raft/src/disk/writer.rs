@@ -38,8 +38,8 @@ pub(super) struct Writer {
     busy_batches: u8,
     /// The index after the last entry that is known to be durable.
     durable_end: u64,
-    /// The number of `refresh` calls since the last attempt to resume writes, and the number of calls required before
-    /// the next attempt.
+    /// Two counts of `refresh` calls: the calls since the last attempt to resume writes, and the calls required between
+    /// that attempt and the next attempt.
     backoff: (u32, u32),
     cache_bytes: usize,
     health: Arc<Health>,
@@ -196,7 +196,8 @@ impl Writer {
         let free_bytes = self.dir.free_bytes();
         self.health.set_free_bytes(free_bytes);
         let StorageState::Suspended(view) = &mut self.files else { return };
-        // Retry rarely while the disk lacks free space, because each attempt reads all files and writes to them.
+        // Wait longer between attempts while the disk lacks free space, because each attempt reads all files and writes
+        // to them.
         let has_space = free_bytes >= 2 * self.batch_bytes as u64 + TRANSACTION_OVERHEAD_BYTES;
         let (refreshes, wanted) = (self.backoff.0 + 1, self.backoff.1);
         if refreshes < if has_space { wanted } else { REFRESHES_BETWEEN_RETRIES_MAX.1 } {
@@ -217,7 +218,7 @@ impl Writer {
 
     fn reopen(&self) -> io::Result<Storage> {
         self.dir.drop_cache();
-        // Reject missing files, which would otherwise be recreated as an empty log.
+        // Fail if the files are missing, because opening the directory would then create an empty log.
         if !matches!(open::detect_layout(&self.dir)?, Layout::Current(_)) {
             return Err(damage_error("the files have been removed"));
         }
@@ -274,7 +275,8 @@ fn open_overlay_storage(dir: &Dir, cache_bytes: usize) -> io::Result<Storage> {
     Ok(open::open(&overlay::overlay_directory(dir)?, cache_bytes, OnDamage::Fail)?)
 }
 
-/// The index after the last entry once `op` is applied to a log that ends at `end`.
+/// Returns the log's end index after `op` is applied, given the end index `end` before `op`. The end index is one past
+/// the last entry.
 fn end_index_after(end: u64, op: &Op) -> u64 {
     match op {
         Op::Append(entries) => entries.last().map_or(end, |(index, _)| index + 1),

@@ -233,7 +233,7 @@ async fn two_servers_that_swap_addresses_remain_voters() {
 
 /// A wiped server keeps its old ID when the node ID is set in the configuration.
 #[tokio::test(start_paused = true)]
-async fn a_wiped_server_does_not_help_elect_a_stale_leader_after_rejoining_with_the_same_id() {
+async fn a_wiped_server_rejoining_with_its_old_id_does_not_help_elect_a_stale_leader() {
     let wires = Arc::<TestNetwork>::default();
     let servers = wires.start_three_servers().await;
     let ids = [0, 1, 2].map(|place| id_of(&servers[place].0));
@@ -454,7 +454,7 @@ async fn a_leadership_transfer_fails_and_changes_nothing_if_the_target_is_unreac
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leadership_transfer_succeeds_with_the_first_leaders_vote_while_the_third_server_is_down() {
+async fn a_leadership_transfer_succeeds_with_the_vote_of_the_first_leader_while_the_third_server_is_down() {
     let wires = Arc::<TestNetwork>::default();
     let servers = wires.start_three_servers().await;
     let [first, successor, down] = [0, 1, 2].map(|place| &servers[place].0);

@@ -106,7 +106,7 @@ async fn a_reader_gets_a_consistent_snapshot_while_the_snapshot_is_being_replace
     store.store_snapshot_data(&meta(3), &old).await.unwrap();
     disk.ends.wait_for_arrival().await;
 
-    // Pause the read until the newer snapshot is on the disk but the store has not recorded that snapshot yet.
+    // Pause the read until the newer snapshot is on the disk. Resume the read before the store records that snapshot.
     let reader = tokio::spawn({
         let store = store.clone();
         async move { store.current().await.unwrap().unwrap() }

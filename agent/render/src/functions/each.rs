@@ -128,7 +128,8 @@ mod tests {
     use crate::functions::{DependencyValues, Options, render};
     use crate::tests::FakeHost;
 
-    /// Renders the files of a template, or returns the error.
+    /// Renders a template with `for_each`. Returns each file's path and contents, or the error message if parsing or
+    /// rendering fails.
     fn render_files(expression: &str, destination: &str, text: &str) -> Result<Vec<(String, String)>, String> {
         let for_each = ForEach::parse(expression, destination).map_err(|error| error.to_string())?;
         let template = Template::parse("t", text, &Delimiters::default(), &Dialect::ConsulTemplate)

@@ -172,7 +172,8 @@ fn test_contained_item_count(given: &Arguments<'_>, decide: fn(usize, usize) -> 
     Ok(Value::Bool(decide(found, wanted.len())))
 }
 
-/// Merges `from` into a copy of `into`. Existing values are kept unless they are empty or `overrides` is set.
+/// Merges `from` into a copy of `into`, and merges nested maps recursively. An existing value is replaced if it is
+/// empty, or if `overrides` is set and the new value is not empty.
 pub fn merge_maps(into: &Value, from: &Map, overrides: bool) -> Value {
     let Value::Map(known) = into else { return Value::Map(std::sync::Arc::new(from.clone())) };
     let mut entries = known.entries.clone();
@@ -187,7 +188,8 @@ pub fn merge_maps(into: &Value, from: &Map, overrides: bool) -> Value {
     Value::map_with_default(entries, known.absent.clone())
 }
 
-/// The maximum number of path segments in a key, so that KV writers cannot create arbitrarily deep values.
+/// The maximum number of path segments in a key. The limit prevents clients that write KV keys from creating
+/// arbitrarily deep values.
 const KEY_SEGMENTS_MAX: usize = 100;
 
 /// Values nested by the path segments of their keys.

@@ -32,7 +32,7 @@ pub use each::ForEach;
 pub use policy_token::PolicyTokens;
 pub use sprig::crypto::{CertificateRequest, Issuer, KeyType};
 
-/// The dependency values fetched so far. A missing key has the value [`Value::Nil`].
+/// The dependency values fetched so far. A KV key that does not exist has the value [`Value::Nil`].
 pub type DependencyValues = BTreeMap<Arc<Dependency>, Value>;
 
 const NO_CRYPTOGRAPHY_MESSAGE: &str = "keys and certificates are not available on this host";

@@ -68,7 +68,8 @@ impl Translator<'_> {
         }
     }
 
-    /// Translates the escape sequence after a backslash. Returns whether it stands for a single character, not a class.
+    /// Translates the escape sequence after a backslash. Returns `true` if the sequence stands for a single character,
+    /// and `false` if it stands for a class such as `\d`.
     fn translate_escape(&mut self) -> bool {
         let digits = self.rest.bytes().take(3).take_while(|byte| (b'0'..=b'7').contains(byte)).count();
         // Translate an octal escape. A single digit other than 0 is not an octal escape but a backreference, which

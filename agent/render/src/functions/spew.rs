@@ -19,7 +19,8 @@ pub const FUNCTIONS: &[Function] = &[
     variadic("spew_printf", 1, ANY_ARGUMENT_COUNT, |scope, given| Ok(print_debug_output(scope, &spew_sprintf(given)?))),
 ];
 
-/// Prints debugging output, but only once all dependencies are available, so that it is not repeated.
+/// Prints debugging output. Prints nothing while a dependency is missing, so that incomplete renders do not repeat the
+/// output.
 fn print_debug_output(scope: &Scope<'_>, text: &[u8]) -> Value {
     if scope.rendering.missing.is_empty() {
         // Hide secrets, because standard output often goes to the log.

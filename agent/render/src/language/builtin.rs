@@ -14,7 +14,8 @@ use super::{FunctionError, printf};
 /// The signature of a built-in function.
 type Function = fn(&[Value]) -> Result<Value, FunctionError>;
 
-/// The functions, sorted by name, each with its minimum number of arguments and whether it accepts more.
+/// The built-in functions, sorted by name. An entry holds the name, the minimum number of arguments, whether further
+/// arguments are allowed, and the implementation.
 const FUNCTIONS: &[(&str, usize, bool, Function)] = &[
     ("call", 1, true, |values| Err(format!("non-function of type {}", values[0].type_name()).into())),
     ("eq", 1, true, eq),

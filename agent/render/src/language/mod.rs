@@ -89,9 +89,9 @@ pub trait Functions {
     /// The call is invalid, or the function fails; see [`FunctionError`].
     fn call(&mut self, name: &str, arguments: &[Value]) -> Result<Value, FunctionError>;
 
-    /// Returns the name of this dialect's function for rendering a named template to a string, such as
-    /// `executeTemplate`. The named template comes from the same source. Returns an empty string if there is no such
-    /// function.
+    /// Returns the name of the function that renders a named template to a string, such as `executeTemplate`. That
+    /// function renders templates that are defined in the same source as its caller. The name is empty if this dialect
+    /// has no such function.
     fn execute_template(&self) -> &'static str {
         ""
     }

@@ -399,7 +399,7 @@ impl<'t> Evaluator<'t, '_> {
         Ok(arguments)
     }
 
-    /// Calls a function. `at` holds the span of its name and the span of the whole call.
+    /// Calls a function. `at` holds two spans: the function's name, and the whole call.
     fn evaluate_function_call(
         &mut self,
         name: &str,
@@ -491,7 +491,7 @@ impl<'t> Evaluator<'t, '_> {
     }
 }
 
-/// Returns the function name for a value's method.
+/// Returns the name of the function that implements the method `name` of `value`, such as `time.Unix`.
 fn method_function_name(value: &Value, name: &str) -> Option<String> {
     match value {
         Value::Object(object) => Some(format!("{object}.{name}")),

@@ -62,7 +62,7 @@ fn ranging_over_an_integer_starts_at_zero() {
 }
 
 #[test]
-fn recursion_depth_and_result_size_and_nesting_depth_are_limited() {
+fn template_recursion_and_nesting_and_result_size_are_limited() {
     let deep = run("{{ define \"a\" }}{{ template \"a\" }}{{ end }}{{ template \"a\" }}").expect_err("it calls itself");
     assert!(deep.contains("exceeded maximum template depth (250)"), "{deep}");
     let endless = run("{{ $x := \"ab\" }}{{ range 100 }}{{ $x = twice $x }}{{ end }}").expect_err("it doubles a text");

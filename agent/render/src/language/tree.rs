@@ -9,7 +9,7 @@ pub struct Span {
     pub start: usize,
     /// The end offset.
     pub end: usize,
-    /// The offset reported in errors: the start of the span, or the position of the called method.
+    /// The offset that errors report: the start of the span, or the position of the called method.
     pub mark: usize,
 }
 

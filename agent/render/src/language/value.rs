@@ -160,7 +160,7 @@ impl Deref for List {
 pub struct Map {
     /// The entries.
     pub entries: BTreeMap<Key, Value>,
-    /// The value of a missing key: the zero value of the Go type.
+    /// The value that a lookup yields for a missing key. This is the zero value of the Go map's element type.
     pub absent: Value,
     depth: usize,
     printed_bytes: usize,
@@ -168,7 +168,7 @@ pub struct Map {
     pub(super) identity: MapIdentity,
 }
 
-/// An ID that distinguishes maps with equal contents, as their addresses do in Go. Comparisons ignore the ID.
+/// A map's ID. It distinguishes maps with equal contents, as a map's address does in Go. Comparisons ignore the ID.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct MapIdentity(pub(super) u64);
 
@@ -338,7 +338,7 @@ impl Value {
             Value::List(list) => list.printed_bytes,
             Value::Map(map) => map.printed_bytes,
             Value::Record(record) => record.printed_bytes,
-            // Cap the count, because the encoders write at most the first 2^20 numbers in a range.
+            // Cap the count, because the encoders write at most the first 2^20 numbers of a range.
             Value::Numbers(start, end) => {
                 end.saturating_sub(*start).clamp(1, 1 << 20) as usize * ESTIMATED_SCALAR_PRINTED_BYTES
             }

@@ -70,7 +70,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Writes the colon and value after a field name.
+    /// Writes the colon that follows a field name, and then the field's value.
     fn write_member_value(&mut self, item: &Value) -> Result<(), String> {
         self.out.push_str(if self.style.is_pretty { ": " } else { ":" });
         self.write_value(item)

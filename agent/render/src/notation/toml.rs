@@ -52,7 +52,8 @@ fn write_table(members: &[(String, Value)], path: &mut Vec<String>, out: &mut St
         let (open, close) = if are_tables(value) { ("[[", "]]") } else { ("[", "]") };
         for item in inner {
             let members = self::table_entries(&item).ok_or("toml: array mixes tables with other values")?;
-            // An empty line precedes top-level tables and arrays of tables, but not nested tables.
+            // Write an empty line before a top-level table, and before each table in an array of tables. Other nested
+            // tables get no empty line.
             if !out.is_empty() && (path.len() == 1 || open == "[[") {
                 out.push('\n');
             }

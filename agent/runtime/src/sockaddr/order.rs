@@ -45,9 +45,9 @@ fn same_family(one: &Interface, other: &Interface) -> bool {
     one.address.is_ipv4() == other.address.is_ipv4()
 }
 
-/// Sorts with the algorithm that Go uses in Consul 1.8 for up to 12 items: one pass with a gap of 6, then an insertion
-/// sort. Addresses of different families may compare as equal, so the order is not total and the result depends on the
-/// algorithm. Rust's own sort cannot be used, because it requires a total order.
+/// Sorts with the algorithm that Consul 1.8's Go version uses for up to 12 items: one Shell sort pass with a gap of 6,
+/// then an insertion sort. Addresses of different families may compare as equal, so the order is not total and the
+/// result depends on the algorithm. Rust's own sort cannot be used, because it requires a total order.
 pub(super) fn sort(found: &mut [&Interface], orders: &[Order]) {
     let is_less = |one: &Interface, other: &Interface| {
         let compared = orders.iter().map(|(compare, descending)| {

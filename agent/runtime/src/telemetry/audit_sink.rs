@@ -171,7 +171,8 @@ impl Writer {
         encode_audit_event(now_ms, &payload)
     }
 
-    /// Returns whether the text was written, and any error. After a failed rotation, the text goes to the old file.
+    /// Writes `text` to the output. Returns whether the text was written, together with any rotation or write error. If
+    /// rotation fails, the text goes to the old file.
     fn write_text(&mut self, text: &str) -> (bool, io::Result<()>) {
         let Some(file) = &mut self.file else {
             let result = io::stdout().write_all(text.as_bytes());

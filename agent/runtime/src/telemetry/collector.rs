@@ -177,7 +177,8 @@ fn route_metric_name(path: &str) -> String {
 
 fn format_statsd_line(measure: &StatsdMeasurement, kind: &Kind, naming: &Naming) -> Option<String> {
     let StatsdMeasurement { name, labels, value, unit } = measure;
-    // Include the host in gauge names only if the collector has no tags. DogStatsD identifies the host by a tag.
+    // Include the host in gauge names only if the collector's protocol does not support tags. DogStatsD identifies the
+    // host by a tag.
     let is_flat = !matches!(kind, Kind::Dogstatsd(_));
     let mut line =
         if *unit == "g" && is_flat { naming.gauge_name(name)? } else { naming.counter_or_timer_name(name)? };

@@ -104,8 +104,8 @@ pub struct LogOptions {
     pub level: Level,
     /// Whether to write one JSON object per line.
     pub json: bool,
-    /// The path of an additional file output. Files are named after this path and their creation time. A path that ends
-    /// in `/` is a directory.
+    /// The path for additional output to log files. Each file's name is derived from this path and the file's creation
+    /// time. A path that ends in `/` is a directory.
     pub file: Option<PathBuf>,
     /// The file name stem to use when only a directory is given.
     pub stem: String,
@@ -165,7 +165,7 @@ enum Line {
     Console(String),
     /// Saves the most recent log lines for use in a crash report.
     SaveCrashLog,
-    /// Writes all earlier lines, then signals the sender.
+    /// Writes all earlier lines, then reports completion on the enclosed channel.
     Flush(mpsc::Sender<()>),
 }
 

@@ -1,9 +1,9 @@
 //! The metrics registry of one agent.
 //!
-//! Every series has a fixed slot, and memory is allocated only when its first value is recorded. Recording a value
-//! therefore needs no lookup, and takes no lock that another series uses. `/v1/agent/metrics` reports the last complete
-//! 10-second interval; the Prometheus format reports totals since startup. Gauges are not stored here: the caller
-//! passes them in when it reads the metrics.
+//! Every series has a fixed slot. Recording a value therefore needs no lookup, and takes no lock that another series
+//! uses. The memory for a series is allocated when its first value is recorded. `/v1/agent/metrics` reports the last
+//! complete 10-second interval; the Prometheus format reports totals since startup. Gauges are not stored here: the
+//! caller passes them in when it reads the metrics.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};

@@ -33,7 +33,7 @@ impl RequestId {
         CURRENT.try_with(|id| *id).ok()
     }
 
-    /// A new ID, if debug logging is enabled. A nested request shares the ID of its parent.
+    /// Returns an ID for a new request, or `None` if debug logging is disabled. A nested request gets its parent's ID.
     pub fn generate() -> Option<RequestId> {
         // Do not take the random number from `Env`, because enabling debug logging must not change the random sequence
         // of a simulation.

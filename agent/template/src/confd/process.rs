@@ -203,7 +203,7 @@ impl Confd {
         Ok(())
     }
 
-    /// Returns the keys of a resource, with its prefix stripped.
+    /// Loads a resource's keys and their values. The resource's prefix is stripped from each key.
     async fn load_resource_keys(&self, resource: &Resource, known: Option<&DependencyValues>) -> Result<Keys, String> {
         let wanted = resource.full_keys();
         let found = match &self.settings.backend {

@@ -23,7 +23,7 @@ pub struct Resource {
     pub dest: PathBuf,
     /// The key prefixes that the template reads.
     pub keys: Vec<String>,
-    /// The prefix that is prepended to `keys` in the store.
+    /// The prefix that is prepended to each entry of `keys` to form its full path in the store.
     pub prefix: String,
     /// The file mode.
     pub mode: Option<u32>,
@@ -145,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_resources_and_reports_errors_with_the_file_name() {
+    fn resource_files_are_parsed_and_an_invalid_file_is_named_in_the_error() {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let conf = folder.path().join("conf.d");
         fs::create_dir_all(conf.join("more")).expect("new folders");

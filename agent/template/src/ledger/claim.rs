@@ -64,9 +64,9 @@ pub(super) fn claim(
         record.run.is_done = true;
     }
     claim.is_command_owed = record.run.is_owed();
-    // If any file is about to be written for the first time, fail unless the record is saved, because that write could
-    // not be undone without the record. Otherwise only warn, because later writes can be undone even if this save
-    // fails.
+    // If any file is about to be written for the first time, a failure to save the record is an error, because that
+    // write could not be undone without the record. Otherwise the failure only causes a warning, because later writes
+    // can be undone even if this save fails.
     match record.files.values().all(|file| file.is_written) {
         true => store.put_or_warn(record),
         false => store.put(record).map_err(|error| format!("could not record the file before writing it: {error}"))?,

@@ -19,8 +19,8 @@ pub(super) fn describe_error(path: &Path, error: &io::Error) -> String {
 }
 
 /// Returns the current state of a resolved path. Never follows a symbolic link, even if a link has replaced a parent
-/// directory since the path was resolved. If a file is too large to back up, it is read only if its size matches one of
-/// the `expected` contents.
+/// directory since the path was resolved. A file that is too large to back up is read only if it has the same size as
+/// one of the `expected` contents.
 pub(super) fn inspect(path: &Path, expected: &[BlobRef]) -> Result<Found, String> {
     let read = || -> io::Result<Found> {
         let (found, directory) = (fs::symlink_metadata(path)?, path.parent().unwrap_or(path));

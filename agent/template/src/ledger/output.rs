@@ -10,8 +10,8 @@ use crate::files::{backup_path, resolve_in_sandbox};
 use crate::settings::TemplateSettings;
 
 impl Ledger {
-    /// Returns the content of a template's destination file. Returns `None` if the template did not write that content,
-    /// if the template also wrote other files, or if the content exceeds `bytes_max` bytes.
+    /// Returns the content of a template's destination file. Returns `None` if the file's current content did not come
+    /// from the template, if the template also wrote other files, or if the content exceeds `bytes_max` bytes.
     pub async fn read_output(&self, template: TemplateSettings, bytes_max: u64) -> Option<Vec<u8>> {
         self.with_store(move |store| read_output(store, &template, bytes_max)).await
     }

@@ -131,7 +131,8 @@ pub(super) struct CommandRun {
 }
 
 impl CommandRun {
-    /// Records that the files are about to be written with the definition and output that `receipt` identifies.
+    /// Records that the template's files are about to be written. `receipt` identifies the template's definition and
+    /// output.
     pub fn expect(&mut self, receipt: Digest, files_change: bool) {
         if self.receipt != Some(receipt) {
             *self = CommandRun { receipt: Some(receipt), ..CommandRun::default() };
@@ -156,10 +157,10 @@ impl CommandRun {
         (self.is_done, self.unfinished_starts) = (succeeded, 0);
     }
 
-    /// Records that the agent was asked to stop while the command was running. A command that is interrupted in this
-    /// way runs once more. After a second interruption the command counts as done, because the command itself
-    /// presumably restarts the agent. `unfinished_starts` is not reset, even on success. Otherwise, a file that changes
-    /// at each restart could cause endless restarts.
+    /// Records that the agent was asked to stop while the command was running. Unless the command succeeded, it runs
+    /// once more. After a second interruption the command counts as done, because the command itself presumably
+    /// restarts the agent. `unfinished_starts` is not reset, even on success, because a reset could cause endless
+    /// restarts if a file changes at each restart.
     pub fn finish_during_stop(&mut self, succeeded: bool) {
         self.is_done = succeeded || self.unfinished_starts >= INTERRUPTED_STARTS_MAX;
     }
@@ -194,7 +195,7 @@ pub(super) struct Record {
     pub directories: BTreeSet<PathBuf>,
     pub command: Option<NamedCommand>,
     pub run: CommandRun,
-    /// Whether an agent without a ledger has rendered the template, and this agent has not rendered it yet.
+    /// Whether the template was last rendered by an agent version that kept no ledger.
     pub predates_ledger: bool,
     pub removal: Option<Removal>,
 }
@@ -254,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_counts_as_rendered_with_its_old_or_new_contents_after_an_interrupted_write() {
+    fn both_the_old_and_new_contents_are_recognized_as_rendered_after_an_interrupted_write() {
         let mut managed = managed_file_replacing(Found::Nothing, "1");
         managed.record_planned_write(&file("1"), BlobRef::of(b"2"));
         managed.record_planned_write(&file("2"), BlobRef::of(b"3"));

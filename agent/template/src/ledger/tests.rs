@@ -78,7 +78,7 @@ impl Node {
 }
 
 #[tokio::test]
-async fn cleanup_removes_a_directory_created_for_templates_once_its_last_rendered_file_is_gone() {
+async fn cleanup_removes_the_directories_created_for_templates_once_they_are_empty() {
     let node = Node::new();
     node.render("new/deep/a", "1").await;
     node.render("new/deep/b", "1").await;

@@ -30,7 +30,8 @@ const TIME_REQUEST_INTERVAL_MAX: Duration = Duration::from_secs(60);
 pub struct CertificateReuse {
     /// The template's files.
     pub files: CertificateFiles,
-    /// Whether a certificate that is due for replacement but still valid may be used until Vault has issued a new one.
+    /// Whether a certificate may still be used after it is due for replacement. If so, it is used until Vault has
+    /// issued a new one, provided that it is still valid.
     pub accepts_due: bool,
 }
 
@@ -44,7 +45,7 @@ pub struct ReusedCertificate {
 }
 
 impl Vault {
-    /// Returns the certificate in a template's files, unless it must be replaced first.
+    /// Returns the certificate that is stored in a template's files, or `None` if there is no reusable certificate.
     pub(super) async fn reuse_certificate(
         &self,
         query: &VaultQuery,

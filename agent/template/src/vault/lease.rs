@@ -33,7 +33,7 @@ pub enum Lease {
     Fixed(Duration),
     /// The secret is fetched again when Vault stops extending its lease.
     Renewable(Renewal),
-    /// Vault is late in rotating the secret, which is fetched again at growing intervals.
+    /// Vault has not rotated the secret on time. The secret is fetched again at growing intervals.
     Overdue,
 }
 
@@ -97,7 +97,7 @@ fn unleased_secret_lifetime(data: &Json, now_ms: UnixMs) -> Option<Duration> {
     new_certificate_lifetime(validity_of(certificate).unwrap_or((now_ms, until_ms)), now_ms)
 }
 
-/// Returns the remaining lifetime of a certificate that has just been issued, or `None` if it is never valid.
+/// Returns the remaining lifetime of a newly issued certificate, or `None` if its validity period is empty.
 pub fn new_certificate_lifetime((from_ms, until_ms): (UnixMs, UnixMs), now_ms: UnixMs) -> Option<Duration> {
     // Vault backdates certificates, so measure from now. If `now_ms` is outside the validity period, assume that
     // `now_ms` is wrong and use the whole period as the best estimate.
@@ -126,7 +126,7 @@ pub fn refresh_delay(lifetime: Duration, settings: &VaultSettings) -> Duration {
 }
 
 impl Vault {
-    /// Renews a lease each time half of its lifetime has passed. Completes when the lease's secret must be replaced.
+    /// Renews a lease each time half of its lifetime has passed. Returns when it is time to replace the leased secret.
     pub(super) async fn keep_renewing_lease(
         &self,
         renewal: &Renewal,

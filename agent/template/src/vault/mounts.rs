@@ -83,7 +83,7 @@ fn is_within(path: &str, directory: &str) -> bool {
     path.strip_prefix(directory).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
-/// Returns the prefix of `path` that ends with the mount. `reported` is the mount's path as Vault reports it.
+/// Returns the part of `path` up to and including the mount's path. `reported` is the mount's path as Vault reports it.
 fn prefix_ending_with_mount<'a>(path: &'a str, reported: &str) -> Option<&'a str> {
     let reported = reported.trim_matches('/');
     // Also try the mount without its leading segments. In a child namespace, Vault reports the mount relative to the

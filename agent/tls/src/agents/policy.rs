@@ -17,7 +17,8 @@ pub trait PeerPolicy: Debug + Send + Sync {
     /// The certificate was revoked, or its CA was withdrawn.
     fn check(&self, chain: &[CertificateDer<'_>], has_other_cas: bool) -> Result<(), CertificateRejection>;
 
-    /// Returns a future that resolves once the result of `check` for `chain` may have changed since this call.
+    /// Returns a future that resolves at the next change that may affect the result of `check` for `chain`. Any
+    /// such change after this call counts, even if the future has not been polled yet.
     fn changed(&self, chain: &[CertificateDer<'_>]) -> BoxFuture<'static, ()>;
 }
 

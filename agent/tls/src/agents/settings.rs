@@ -37,7 +37,7 @@ pub struct AgentTlsSettings {
     pub alternative_names: AlternativeNames,
     /// Whether this agent is a server, which can issue its own certificate.
     pub is_server: bool,
-    /// Whether this server issues client certificates without an invitation (`auto_encrypt.allow_tls`).
+    /// Whether this server issues certificates to client agents that have no invitation (`auto_encrypt.allow_tls`).
     pub gives_certificates: bool,
     /// Whether this client agent requests a certificate from the servers that it trusts.
     pub asks_for_certificate: bool,
@@ -48,7 +48,8 @@ pub struct AgentTlsSettings {
 }
 
 impl AgentTlsSettings {
-    /// Returns the name in the certificate of every server in the datacenter.
+    /// Returns the server name, such as `server.dc1.consul`, that the certificates of all servers in the datacenter
+    /// share.
     pub fn server_name(&self) -> String {
         format!("server.{}.{}", self.datacenter, self.domain)
     }

@@ -183,7 +183,8 @@ impl CertificateSources {
         })
     }
 
-    /// Builds the server configuration. A client certificate is optional, so that a new agent can request one.
+    /// Builds the server configuration. Clients need not present a certificate, so that a new agent can connect to
+    /// request its certificate.
     fn build_server_config(
         &self,
         own: &OwnCertificate,

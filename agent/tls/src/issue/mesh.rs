@@ -172,7 +172,8 @@ mod tests {
             |root: &str| verify_and_get_signer_names(root, &leaf.certificate, b"hello", &key.sign(b"hello").unwrap());
         assert_eq!(of(&new.certificate).unwrap(), names.uris);
         assert!(of(&old.certificate).is_err(), "the chain is missing");
-        // The cross-signed new root is an intermediate CA under the old root.
+        // The cross-signed certificate of the new root acts as an intermediate CA under the old root. The leaf also
+        // verifies against that certificate, because the certificate has the new root's name and key.
         assert_eq!(
             verify_and_get_signer_names(&vouched, &leaf.certificate, b"hello", &key.sign(b"hello").unwrap()).unwrap(),
             names.uris

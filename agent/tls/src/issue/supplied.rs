@@ -1,4 +1,5 @@
-//! Keys and certificates for templates, which supply their own keys. Error messages never contain a key.
+//! Generates and reads keys, and issues certificates, for templates. A template supplies the key to use. Error messages
+//! never contain a key.
 
 use rcgen::{BasicConstraints, IsCa, KeyPair, KeyUsagePurpose};
 use ring::rand::{SecureRandom, SystemRandom};
@@ -9,8 +10,8 @@ use super::der::{self, Tag};
 use super::{CertificateKeyPair, IssueError, Names, ParseError, Validity, leaf_params};
 use crate::keys::parse_key_pair;
 
-/// Generates an Ed25519 key, as PEM in PKCS#8 version 1. The key is encoded here, because ring writes version 2, which
-/// OpenSSL cannot read.
+/// Generates an Ed25519 key and returns it as PEM in the PKCS#8 version 1 format. This function encodes the key itself,
+/// because ring writes PKCS#8 version 2, which OpenSSL cannot read.
 ///
 /// # Errors
 /// The system random number generator failed.

@@ -161,7 +161,8 @@ fn read_ca_file(path: &str) -> Result<Vec<CertificateDer<'static>>, PemError> {
     if certificates.is_empty() { Err(PemError::NoCertificate { file: path.to_owned() }) } else { Ok(certificates) }
 }
 
-/// Returns a verifier that accepts the given certificates, and any certificate issued by a CA in that list.
+/// Returns a verifier that accepts each of `certificates`, and also any certificate whose issuer is a CA in
+/// `certificates`.
 fn verifier_trusting(certificates: &[CertificateDer<'_>]) -> PluginVerifier {
     let mut roots = TrustedRoots::none();
     for authority in certificates.iter().filter(|certificate| can_act_as_ca(certificate)) {

@@ -69,7 +69,7 @@ mod tests {
     use crate::issue::{Names, SigningCa, Validity, create_ca};
 
     #[test]
-    fn a_statement_can_be_verified_through_a_cross_signed_ca_and_the_new_ca_is_the_issuing_root() {
+    fn a_statement_under_a_cross_signed_ca_verifies_against_the_old_ca_but_the_new_ca_is_the_issuing_root() {
         let validity = Validity { from_ms: 1_000_000, until_ms: 2_000_000 };
         let cas = ["old", "new", "other"].map(|name| create_ca(name, &[], validity).unwrap());
         let [old, new, other] =

@@ -34,8 +34,8 @@ pub fn verify_ignoring_dates(
     let mut roots = TrustedRoots::none();
     roots.add(ca).map_err(VerifyError::InvalidCa)?;
     let names = verified_leaf_names(&roots, chain, at(validity.start)).or_else(|error| {
-        // webpki needs a time at which every certificate in the path is valid. If any such time exists, the latest
-        // start date in the path is one, so try the start date of each certificate.
+        // webpki needs a time at which every certificate in the path is valid. If any such time exists, all those
+        // certificates are also valid at the latest of their start dates. So try the start date of each certificate.
         let starts = chain.iter().filter_map(|der| Some(Certificate::read(der)?.from_ms));
         let starts: BTreeSet<_> = starts.filter(|start| validity.contains(start)).collect();
         // A leaf issued in 1970 may expire before a cross-signed CA becomes valid. Trust that CA as a root, because

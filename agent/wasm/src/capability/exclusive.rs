@@ -1,8 +1,9 @@
 //! Exclusive access to devices that serve one user at a time. Jobs wait for their turn in process-wide FIFO queues.
 //!
 //! A check of a dead device occupies the bus until the check times out. Such a turn counts as stalled. If a job's last
-//! turn stalled, the job must first pass through a second queue, which admits one job at a time. Other jobs therefore
-//! wait for at most one stalled job, no matter how many devices are dead.
+//! turn stalled, the job must pass through an additional queue before it joins the device's main queue. The additional
+//! queue admits one job at a time. Other jobs therefore wait for at most one stalled job, no matter how many devices
+//! are dead.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -33,7 +34,8 @@ impl<K: Copy + Ord> DeviceQueues<K> {
         DeviceQueues { all: Locks::new(), stalled: Locks::new() }
     }
 
-    /// Waits for a turn on a device. `job` identifies the runs of one check, notifier or discoverer.
+    /// Waits for a turn on a device. `job` identifies the check, notifier or discoverer, and is the same in all of its
+    /// runs.
     pub(super) async fn wait(&self, key: K, job: Arc<str>) -> Turn {
         let stalled_last_time = STALLED_JOBS.lock().contains(&job);
         let admission = if stalled_last_time { Some(self.stalled.lock(key).await) } else { None };

@@ -1,4 +1,5 @@
-//! ICMP echo. The host builds each packet, so a plugin cannot send other ICMP messages or choose their content.
+//! ICMP echo. The host builds each packet, so a plugin can neither send other types of ICMP message nor choose a
+//! packet's content.
 //!
 //! An unprivileged ping socket is used where `net.ipv4.ping_group_range` allows it, and a raw socket otherwise.
 

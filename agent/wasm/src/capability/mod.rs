@@ -44,7 +44,7 @@ pub(crate) struct Capabilities {
     job: Arc<str>,
     /// The state that the next run receives if this run returns normally.
     pub(crate) state: Vec<u8>,
-    /// When to retry the delivery if this is a notifier run and it returns an error.
+    /// When to retry the delivery. Applies if a notifier's run returns an error.
     pub(crate) retry: Retry,
     echoes_sent: u32,
     datagrams_sent: u32,

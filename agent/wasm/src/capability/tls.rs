@@ -11,8 +11,8 @@ use crate::bindings::device::Failure;
 use crate::bindings::tls;
 use crate::state::RunState;
 
-/// A TCP connection before its TLS handshake. It stores the granted host, so that the plugin cannot choose the name
-/// against which the certificate is verified.
+/// A TCP connection before its TLS handshake. It stores the host name that was checked against the grants, so that the
+/// plugin cannot choose the name against which the certificate is verified.
 pub(super) struct PlainConnection {
     pub(super) stream: TcpStream,
     host: String,

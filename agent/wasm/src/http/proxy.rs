@@ -1,8 +1,9 @@
 //! Sends the HTTPS requests of a plugin with `allow.proxy` through the agent's `HTTPS_PROXY`.
 //!
-//! The proxy must not widen the grants. It therefore receives a host name only if the name itself is granted. Otherwise
-//! it receives an address that this module has checked. Connections to loopback and link-local addresses always bypass
-//! the proxy, because on the proxy's host these addresses would refer to different machines.
+//! The proxy must not give a plugin more access than its grants do. The proxy therefore receives a host name only if
+//! the name itself is granted. Otherwise the proxy receives an address that this module has checked. Connections to
+//! loopback and link-local addresses always bypass the proxy, because on the proxy's host these addresses would refer
+//! to different machines.
 
 use std::fmt::Display;
 use std::net::{IpAddr, SocketAddr};
@@ -20,8 +21,8 @@ use crate::failure::Denials;
 use crate::grants::is_special_address;
 use crate::lines::sanitize_line;
 
-/// The timeout of the local DNS lookup for a name that the proxy is allowed to resolve itself. A network that needs a
-/// proxy often cannot resolve public names.
+/// The timeout of the local DNS lookup for a name that the proxy is allowed to resolve itself. The timeout is short,
+/// because a network that needs a proxy often cannot resolve public names.
 const OPTIONAL_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How a request reaches its destination.
@@ -31,7 +32,7 @@ enum Route<'a> {
     Tunnel(&'a Proxy, HostPort),
 }
 
-/// Opens a TCP connection to the destination, through the proxy if it applies.
+/// Opens a TCP connection to the destination, either directly or through the proxy, as `choose_route` decides.
 pub(super) async fn connect(to: &Destination, grants: &Grants, denials: &Denials) -> Result<Box<dyn Stream>, Error> {
     match choose_route(to, grants, denials).await? {
         Route::Direct(addresses) => connect_to_first(&addresses).await.map_err(Error::Connect),
@@ -166,7 +167,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_proxy_is_bypassed_for_local_or_exempt_hosts_or_without_a_proxy_grant() {
+    async fn the_proxy_is_bypassed_if_the_host_is_local_or_exempt_or_the_proxy_is_not_granted() {
         for (host, proxy) in [("localhost", true), ("::1", true), ("exempt.test", true), ("public.test", false)] {
             let route = route(host, &Grants { proxy, ..Grants::default() }).await;
             assert!(route.starts_with("direct"), "{host}: {route}");

@@ -26,7 +26,7 @@ impl<R> StatusLineRepair<R> {
         StatusLineRepair { reader, position: 0, removed_spaces: 0 }
     }
 
-    /// Removes the extra spaces from the next bytes of the response, and returns the remaining length.
+    /// Removes the extra spaces from `bytes`, the next chunk of the response. Returns the chunk's new length.
     fn remove_extra_spaces(&mut self, bytes: &mut [u8]) -> usize {
         let code = STATUS_CODE_OFFSET.checked_sub(self.position).and_then(|offset| bytes.get_mut(offset..));
         let code = code.unwrap_or_default();
@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn only_extra_spaces_before_the_status_code_are_removed_even_if_the_input_is_fragmented() {
+    async fn only_extra_spaces_before_the_status_code_are_removed_from_fragmented_input() {
         let response = b"HTTP/1.1    200  OK\r\n\r\n          body";
         for first in 0..response.len() {
             for second in first..response.len() {

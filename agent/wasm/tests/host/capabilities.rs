@@ -54,8 +54,8 @@ impl DevicePluginFixture {
         self.fixture.log.messages().iter().filter(|line| *line == "holding").count()
     }
 
-    /// Runs a plugin that sleeps or spins while holding the resource. Asserts that the run is stopped and that the
-    /// resource is usable afterwards.
+    /// Runs a plugin that sleeps or spins while holding the resource that `capability` opens. Asserts that the run is
+    /// stopped and that the resource is usable afterwards.
     async fn assert_released_after_hang(&self, grants: &Grants, capability: &str, with: &str) {
         let descriptors = count_open_descriptors();
         let sleeping = Limits { wall: Duration::from_secs(2), ..generous_limits() };

@@ -1,4 +1,5 @@
-//! Tests notifiers, discoverers, components of several plugin kinds, and components built for lictor 0.6 and 0.7.
+//! Tests notifiers, discoverers, components that implement several plugin kinds at once, and components built for
+//! lictor 0.6 and 0.7.
 
 use crate::fixture::{Fixture, assert_report_contains, network_grants};
 use agent_core::plugin::notification::Notification;

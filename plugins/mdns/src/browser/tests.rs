@@ -106,7 +106,7 @@ fn a_malformed_record_does_not_hide_the_other_records_of_its_packet() {
 }
 
 #[test]
-fn a_device_is_found_despite_a_dotted_name_unusable_addresses_and_a_withdrawn_old_port() {
+fn a_device_is_found_despite_a_dotted_name_and_unusable_or_withdrawn_records() {
     let instance = "Room 1.2._ipp._tcp.local";
     let location = |port| {
         record(instance, RData::SRV(SRV { priority: 0, weight: 0, port, target: Name::new_unchecked("lobby.local") }))

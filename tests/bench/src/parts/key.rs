@@ -28,8 +28,8 @@ const KEYS_PER_CLIENT: u64 = 1_000;
 /// The number of keys in the read benchmarks.
 pub const READ_KEY_COUNT: u64 = 1_000;
 
-/// Encodes a write to the next of this client's `keys_each` keys. The 100-byte value always differs from the key's
-/// current value, because a no-op write is cheaper.
+/// Encodes a write to this client's next key. Each client cycles through `keys_each` keys. The 100-byte value always
+/// differs from the key's current value, because a no-op write is cheaper than a real write.
 pub fn encode_key_write(turn: RequestSequence, keys_each: u64, request: &mut Vec<u8>) {
     let (client, number) = (turn.client, turn.turn % keys_each);
     let value = format!("{:0>100}", turn.turn);
@@ -92,8 +92,8 @@ pub fn measure_kv_writes(options: &Options, kind: SystemKind) -> io::Result<Vec<
 
 /// Measures writes from a single client, where each write waits for its own sync. Also measures the `edge` profile.
 pub fn measure_single_client_writes(options: &Options, kind: SystemKind) -> io::Result<Vec<Figure>> {
-    // Do not return early if the agent fails to start. The concurrent runs of all systems take turns with this run and
-    // wait for it in every time slice, so this run must still take part in each slice.
+    // Do not return early if the agent fails to start. The benchmarks of all systems run concurrently and take turns in
+    // short time slices. The other benchmarks wait for this benchmark in every slice, so it must keep taking its turns.
     let mut subject = ProcessUnderTest::start_and_wait(options, kind, Mode::Quick);
     let outcomes = [SINGLE_CLIENT_PUT_LINE, SINGLE_CLIENT_EDGE_PUT_LINE].map(|line| {
         if line == SINGLE_CLIENT_EDGE_PUT_LINE
@@ -127,7 +127,7 @@ fn syncs_per_write(options: &Options, kind: SystemKind) -> io::Result<Option<f64
     if kind == SystemKind::Limit || Command::new("strace").arg("-V").output().is_err() {
         return Ok(None);
     }
-    // With -D, the agent remains our child process, and the tracer exits with it.
+    // With `strace -D`, the agent remains our direct child process, and strace exits when the agent exits.
     let tracer = ["strace", "-D", "-f", "-qq", "--seccomp-bpf", "-c", "-e", "trace=fsync,fdatasync,msync"];
     let mut subject = ProcessUnderTest::start_with_wrapper(&tracer, options, kind, Mode::Quick)?;
     subject.wait_for_leadership()?;

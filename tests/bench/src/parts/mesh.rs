@@ -30,7 +30,7 @@ pub const SIDECAR_MEMORY_LINE: &str = "ten proxies in the agent";
 const CLIENTS: usize = 16;
 const BLOCK_BYTES: usize = 16 << 10;
 
-/// The port of the first upstream. The others use the following ports.
+/// The port of the first upstream. The other upstreams use consecutive ports after this port.
 const FIRST_UPSTREAM_PORT: u16 = 9191;
 /// The port of the service behind all proxies.
 const SERVICE_PORT: u16 = 9000;

@@ -1,5 +1,5 @@
-//! Benchmarks HTTP through two mesh proxies in one agent, compared with one HAProxy process that has the same two hops,
-//! certificates and routes.
+//! Benchmarks HTTP through two mesh proxies in one agent. For comparison, also benchmarks one HAProxy process that is
+//! configured with the same two hops, certificates and routes.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};

@@ -135,7 +135,8 @@ fn wait_until_all_pass(subject: &mut ProcessUnderTest) -> io::Result<()> {
     }
 }
 
-/// Returns the first check that is not passing or whose output does not report a reply to every ping.
+/// Returns the first unsuccessful check. A check is successful if it is passing and its output reports a reply to every
+/// ping.
 fn first_unsuccessful_check(subject: &mut ProcessUnderTest) -> io::Result<Option<Value>> {
     let checks: serde_json::Map<String, Value> = serde_json::from_slice(&subject.caller.get("/v1/agent/checks")?)?;
     if checks.len() != CHECKS as usize {

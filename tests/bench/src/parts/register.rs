@@ -17,7 +17,8 @@ const CLIENTS: usize = 64;
 /// The number of nodes that each client cycles through, which bounds the data size.
 const NODES_PER_CLIENT: u64 = 20;
 
-/// Encodes the registration of a node with a service and a check. The port and output change in every round.
+/// Encodes the registration of a node with a service and a check. The service's port and the check's output change each
+/// time the node is registered.
 fn encode_registration(turn: RequestSequence, request: &mut Vec<u8>) {
     let (client, node, round) = (turn.client, turn.turn % NODES_PER_CLIENT, turn.turn / NODES_PER_CLIENT);
     let body = format!(

@@ -1,5 +1,5 @@
-//! Benchmarks an agent that renders 1,000 templates over 10,000 keys: the time until all files exist, the latency from
-//! a key change to its file, and the memory per idle template.
+//! Benchmarks an agent that renders 1,000 templates from 10,000 keys. Measures the time until all files exist, the time
+//! from a key change until the affected file is updated, and the memory per idle template.
 
 use std::fs;
 use std::io;

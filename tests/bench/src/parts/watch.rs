@@ -24,7 +24,7 @@ pub const MANY_KEYS_WAKEUP_LINE: &str = "10 000 watchers of 10 000 keys, the one
 pub const DELETE_ALL_WAKEUP_LINE: &str = "10 000 watchers of 10 000 keys, last awake";
 
 const WATCHERS: usize = 10_000;
-/// The number of writes that each wake all watchers. The longest wake-up time is reported.
+/// The number of timed writes to the key that all watchers share. The longest wake-up time is reported.
 const WAKE_ALL_WRITES: u32 = 3;
 /// The maximum time to let the agent settle between writes.
 const WRITE_SETTLE_MAX: Duration = Duration::from_secs(1);

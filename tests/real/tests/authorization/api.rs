@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 /// The secret of the configured management token.
 pub const ROOT_TOKEN: &str = "b5b5ee15-5c7b-4b0f-9f6a-3d7e4f6f1a01";
 
-/// The flag that enables ACLs with default deny and these further settings.
+/// Returns the flag that enables ACLs with a default policy of `deny`, and adds `settings` to the `acl` block.
 pub fn default_deny_flag(settings: &str) -> String {
     format!(r#"-hcl=acl {{ enabled = true default_policy = "deny" {settings} }}"#)
 }

@@ -106,7 +106,8 @@ impl Case {
         number
     }
 
-    /// Generates a service, sometimes a proxy. The catalog API and the agent API use different fields for the name.
+    /// Generates a service, which is sometimes a proxy. The service's name goes into the field `name_field`, because
+    /// the catalog API and the agent API use different fields for the name.
     fn generate_service(&mut self, name_field: &str, id: &str, name: &'static str) -> Value {
         let mut service = json!({"ID": id, name_field: name, "Port": 80, "Tags": [self.new_marker("service", name)]});
         if self.random.random_bool(0.5) {
@@ -288,8 +289,8 @@ impl Case {
         let [old_entry, entry] = names.map(
             |name| json!({"Kind": "service-defaults", "Name": name, "ExternalSNI": self.new_marker("service", name)}),
         );
-        // An intention is readable through its source or its destination. Using the same service name for both keeps
-        // the model simple.
+        // A token can read an intention through its permissions on either the source or the destination. Use the same
+        // service name for both, to keep the model simple.
         let [old, new] = names.map(|name| {
             let marker = self.new_marker("intention", name);
             json!({"SourceName": name, "DestinationName": name, "Action": "deny", "Description": marker})

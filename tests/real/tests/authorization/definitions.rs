@@ -50,7 +50,7 @@ fn start(directory: &std::path::Path, config: &str) -> (Agent, Api) {
 }
 
 #[test]
-fn a_check_never_gets_the_default_token_if_registered_with_a_service_token() {
+fn a_check_never_gets_the_default_token_if_it_was_registered_with_a_service_token() {
     let directory = tempfile::tempdir().unwrap();
     let config = format!(
         r#"plugin "http-json" {{ path = {:?} usable_by = ["api"] limits {{ cpu = "2s" }}

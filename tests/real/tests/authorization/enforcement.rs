@@ -72,7 +72,7 @@ fn the_configured_management_token_is_installed_and_not_returned_by_bootstrap() 
 }
 
 #[test]
-fn a_server_with_unenforced_acls_from_version_0_6_logs_an_error_until_acls_are_bootstrapped() {
+fn a_server_upgraded_from_0_6_with_unenforced_acls_logs_an_error_until_acl_bootstrap() {
     let stopped = StoppedServer::with_unenforced_acls();
     for _ in 0..2 {
         let (mut agent, anonymous) = stopped.start(&[&default_deny_flag("")]);

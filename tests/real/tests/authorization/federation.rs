@@ -104,7 +104,7 @@ fn dns_uses_the_default_token_in_every_datacenter() {
 }
 
 #[test]
-fn more_keys_are_replicated_once_the_replication_token_may_read_them() {
+fn more_keys_are_replicated_when_the_replication_token_gains_read_permission() {
     let (primary, root) = start_default_deny_server(Binary::Lictor, &[]);
     let narrow = r#"key "app/1" { policy = "read" }"#;
     let replicator = root.create_token_with_policy("replicator", narrow);

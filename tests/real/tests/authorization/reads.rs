@@ -11,7 +11,7 @@ use super::api::{eventually, start_default_deny_server};
 const READ_ALL_RULES: &str = r#"key_prefix "" { policy = "read" } service_prefix "" { policy = "read" }"#;
 
 #[test]
-fn filters_and_key_listings_reveal_nothing_about_unreadable_records() {
+fn filters_and_key_listings_reveal_nothing_about_records_hidden_by_acls() {
     let (_agent, root) = start_default_deny_server(Binary::Lictor, &[]);
     root.call_ok("PUT kv/open/secret 1");
     root.call_ok("PUT kv/closed/public 1");

@@ -1,4 +1,5 @@
-//! A write is authorized against everything that it changes. Its token is checked before the request body is read.
+//! A write requires permission for everything that it changes. The request's token is checked before the request body
+//! is read.
 
 use real::agent::Binary;
 use real::http::Connection;
@@ -20,7 +21,7 @@ fn register_n1(root: &Api) {
 }
 
 #[test]
-fn creating_or_renaming_a_node_requires_access_to_its_old_and_new_names() {
+fn creating_or_renaming_a_node_requires_permission_for_every_affected_node_name() {
     let (agent, root) = start_default_deny_server(Binary::Lictor, &[]);
     register_n1(&root);
     let (anonymous, n2) =
@@ -42,7 +43,7 @@ fn creating_or_renaming_a_node_requires_access_to_its_old_and_new_names() {
 }
 
 #[test]
-fn a_catalog_write_cannot_take_over_a_protected_service_or_check_by_its_id() {
+fn a_catalog_write_cannot_reuse_the_id_of_a_protected_check_or_service() {
     let (_agent, root) = start_default_deny_server(Binary::Lictor, &[]);
     register_n1(&root);
     let web = root.create_token_with_policy("web", WRITE_WEB_RULES);
@@ -73,7 +74,7 @@ fn a_catalog_write_cannot_take_over_a_protected_service_or_check_by_its_id() {
 }
 
 #[test]
-fn an_agent_registration_cannot_take_over_a_protected_service_or_check_by_id() {
+fn an_agent_registration_cannot_reuse_the_id_of_a_protected_check_or_service() {
     let (_agent, root) = start_default_deny_server(Binary::Lictor, &[]);
     root.call_ok(r#"PUT agent/service/register {"Name": "db", "Check": {"CheckID": "db-alive", "TTL": "1h"}}"#);
     let web = root.create_token_with_policy("web", WRITE_WEB_RULES);
@@ -111,7 +112,8 @@ fn a_deny_rule_cannot_be_bypassed_by_changing_the_letter_case_of_a_name() {
     }
 }
 
-/// Sends the head of an upload. The agent responds with `100 Continue` when it starts to read the body.
+/// Sends only the HTTP request head of an upload. The agent responds with `100 Continue` when it starts to read the
+/// body.
 fn send_upload_head(api: &Api, path: &str, bytes: usize) -> (u16, Connection) {
     let mut connection = Connection::open(api.address).expect("the agent listens");
     let headers =

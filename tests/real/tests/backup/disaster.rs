@@ -88,7 +88,7 @@ fn all_agents_reconnect_after_a_hub_is_rebuilt_from_its_backup() {
 }
 
 #[test]
-fn client_certificates_from_both_the_restored_ca_and_the_replaced_ca_are_renewed_after_a_restore() {
+fn client_certificates_from_the_old_and_new_cas_are_renewed_after_a_restore() {
     let (mut lab, flags) = (Lab::new(), [VERIFY_TLS_FLAG, r#"-hcl=certificate_lifetime = "1m""#]);
     let server = lab.bootstrap("server", &flags);
     let [old, _] = ["old", "revoked"].map(|name| lab.start(name, &[&create_invitation_flag(&lab, &server, "invite")]));

@@ -58,7 +58,8 @@ impl Lab {
         std::fs::remove_dir_all(self.path(name)).expect("the data directory exists");
     }
 
-    /// Runs a command in the lab's directory. Returns the first line of the command's output, or its error output.
+    /// Runs a command in the lab's directory. Returns the first line of the command's output on success, or the error
+    /// output on failure.
     pub fn try_run(&self, api: &Api, line: &str) -> Result<String, String> {
         let mut command = Command::new(Binary::Lictor.path());
         command.env("CONSUL_HTTP_ADDR", format!("{}:8500", api.address)).env("CONSUL_HTTP_TOKEN", &api.secret);

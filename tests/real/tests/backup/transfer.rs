@@ -28,7 +28,7 @@ fn a_client_agent_can_save_and_restore_a_large_snapshot_of_another_datacenter() 
 }
 
 #[test]
-fn snapshots_can_be_saved_and_restored_via_a_leader_or_follower_or_client_agent() {
+fn snapshots_can_be_saved_and_restored_through_any_kind_of_agent() {
     let (mut lab, acl, token) = (Lab::new(), default_deny_flag(""), root_token_flag());
     let leader = lab.bootstrap("leader", &[&acl, &token]);
     let join = format!("-retry-join={}", leader.address);

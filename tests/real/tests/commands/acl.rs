@@ -25,7 +25,7 @@ fn sorted_link_names(links: &Value) -> Vec<&str> {
 }
 
 #[test]
-fn appending_a_policy_to_a_token_keeps_its_existing_policies_and_roles() {
+fn appending_a_policy_to_a_token_preserves_the_existing_policies_and_roles() {
     let shell = shell_with_bootstrapped_acls();
     shell.write("rules", r#"key "a" { policy = "read" }"#);
     shell.run_ok("acl policy create -name=p -rules=@rules");

@@ -111,8 +111,8 @@ const SAMPLE_KEY_PER_BLOCK: &str = "\
     config_entries.bootstrap[].kind=service-router.routes[].match.http.PathPrefix \
     config_entries.bootstrap[].kind=service-resolver.subsets.a.Filter";
 
-/// Returns an HCL document and a JSON document in which `key` is nested inside `blocks`. Each block opens on its own
-/// line, and the key follows on the next line.
+/// Returns an HCL document and a JSON document. In both, `key` is nested inside `blocks`. Each block opens on its own
+/// line, and the key is on the line after the innermost opening line.
 fn nest_in_blocks(blocks: &[&str], key: &str) -> [String; 2] {
     let innermost = [format!("{key} = \"x\""), format!("\"{key}\": \"x\"")];
     let [hcl, json] = blocks.iter().rev().fold(innermost, |[hcl, json], block| {

@@ -30,7 +30,7 @@ fn every_consul_command_and_flag_is_either_accepted_or_rejected_with_a_clear_err
 }
 
 #[test]
-fn every_setting_in_consuls_reference_is_recognized() {
+fn every_setting_in_the_consul_reference_is_recognized() {
     let mut config = json!({});
     for (block, keys) in parse_table_rows(include_str!("../../../cases/reference/settings.txt")) {
         let block = block.split('.').filter(|name| !name.is_empty()).fold(&mut config, |block, name| &mut block[name]);

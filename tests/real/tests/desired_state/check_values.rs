@@ -102,7 +102,7 @@ fn prometheus_scrapes_check_values_from_all_nodes_until_the_values_block_is_remo
 }
 
 #[test]
-fn only_one_hub_server_sends_a_value_to_prometheus_and_ends_the_series_when_the_value_disappears() {
+fn only_one_hub_server_sends_check_values_to_prometheus_and_ends_stale_series() {
     let (lab, prometheus) = (Lab::new(), start_prometheus("{}"));
     let config = format!("remote_write {{ url = \"http://{}/api/v1/write\" }}", prometheus.address);
     let hub = lab.start_hub("hub", &config);
@@ -213,7 +213,7 @@ fn remote_write_retries_only_temporary_failures_and_logs_no_credentials() {
 }
 
 #[test]
-fn a_site_does_not_send_the_values_of_a_node_hidden_by_its_hub_policy() {
+fn a_site_sends_no_check_values_for_a_node_that_the_hub_policy_hides() {
     let lab = Lab::new();
     let hub = lab.start_hub("hub", "");
     let rules = r#"key_prefix "lictor-values/" { policy = "write" } node "till" { policy = "read" }"#;

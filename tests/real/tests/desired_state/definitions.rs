@@ -37,7 +37,7 @@ fn put(agent: &Agent, path: &str, body: &Value) {
     poll_until(WAIT_TIMEOUT, path, || (send().status == 200).then_some(()));
 }
 
-/// Whether the node `site` has recorded a successful run of the template command for this destination.
+/// Whether the node `site` has recorded that the command of the template with this destination ran successfully.
 fn is_success_recorded(lab: &Lab, destination: &str) -> bool {
     let files = fs::read_dir(lab.path("site/hub-files")).expect("the ledger exists").flatten();
     let files = files.map(|file| file.path()).filter(|path| path.extension().is_some_and(|ending| ending == "json"));
@@ -108,7 +108,7 @@ fn a_site_with_acls_keeps_its_revision_across_offline_reboots() {
 }
 
 #[test]
-fn a_client_agent_logs_how_to_create_an_agent_token_if_it_has_none() {
+fn a_client_agent_without_an_agent_token_logs_the_command_to_create_the_token() {
     let lab = Lab::new();
     let hub = lab.start_hub("hub", "");
     let acl =

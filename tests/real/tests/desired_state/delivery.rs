@@ -63,7 +63,7 @@ fn a_site_downloads_only_the_changes_that_it_needs() {
     let site = lab.start("site", address, &[], &config);
     let others: String = (0..200).map(|number| format!("key{number} = \"{number}\"\n")).collect();
     let others = format!(r#"assignment "others" {{ keys "others/" {{ values = {{ {others} }} }} }}"#);
-    // Measure several changes, so that at least one measurement includes no keepalive or retransmission.
+    // Measure several changes, so that at least one measurement is free of keepalives and retransmissions.
     let costs = (1..=4).map(|revision| {
         let before = relay.relayed_bytes();
         lab.apply(&hub, &format!("{others}\n{}", key_assignment(&revision.to_string().repeat(1024))));

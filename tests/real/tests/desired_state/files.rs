@@ -56,7 +56,7 @@ fn template_block(node: &str, name: &str, contents: &str) -> String {
 }
 
 #[test]
-fn a_node_restores_its_original_files_if_a_rollout_was_undone_while_it_was_down() {
+fn a_node_restores_its_original_files_if_a_rollout_was_undone_during_its_downtime() {
     let shop = HubAndSite::new("echo $(ls $LAB/out) $(cat $LAB/out/main) >> $LAB/reloads");
     shop.lab.write("out/main", "local");
     let (server, till) = (shop.start_server(), shop.start_client());
@@ -175,8 +175,8 @@ fn a_failed_write_is_retried_until_it_succeeds() {
     wait_for_json(&shop.hub, "/v1/site/shop", |site| site["Report"]["ProblemCount"] == 0);
 }
 
-/// Applies two templates whose command sends `signal` to its own agent. Restarts the agent whenever it exits. Returns
-/// how many times the command ran before the site converged.
+/// Applies two templates whose command sends `signal` to the agent that runs the command. Restarts the agent whenever
+/// it exits. Returns how many times the command ran before the site converged.
 fn count_self_signaling_command_runs(signal: &str) -> usize {
     let shop = HubAndSite::new(&format!(
         "echo >> $LAB/runs; kill -{signal} $PPID; while kill -0 $PPID 2>/dev/null; do sleep 0.1; done; false"

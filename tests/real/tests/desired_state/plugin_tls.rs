@@ -7,7 +7,7 @@ use real::tls_files::TlsFiles;
 use super::*;
 
 #[test]
-fn a_check_from_the_hub_can_pin_a_certificate_but_can_use_only_the_tls_files_granted_by_the_site() {
+fn a_check_from_the_hub_can_pin_a_certificate_but_cannot_use_ungranted_tls_files() {
     let (lab, files) = (Lab::new(), TlsFiles::generate());
     let verify = format!("ssl_verify_client on; ssl_client_certificate {};", files.path("ca.pem"));
     let device = files.start_nginx("device", &verify);

@@ -39,7 +39,7 @@ impl Relay {
         })
     }
 
-    /// The setting that makes a hub's sites use the relay.
+    /// Returns the hub setting that directs the hub's sites to the relay.
     pub fn hub_config(&self) -> String {
         format!("wan {{ addresses = [\"{}\"] }}", self.socket.local_addr().expect("the socket is bound"))
     }

@@ -113,7 +113,7 @@ fn a_restored_hub_reports_a_pending_change_for_a_site_that_is_relabeled() {
 }
 
 #[test]
-fn a_replacement_hub_warns_about_lost_site_labels_only_if_items_depend_on_them() {
+fn a_replacement_hub_warns_about_lost_site_labels_only_if_the_labels_are_in_use() {
     let lab = Lab::new();
     let hub = lab.start_hub("hub", "");
     let mut site = lab.start("site", unique_address(), &[], &site_config(&[&hub], 1));

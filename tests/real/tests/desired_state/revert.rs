@@ -171,8 +171,8 @@ fn a_site_retries_a_reverted_revision_only_in_its_maintenance_window() {
     scene.define_closed_maintenance_window();
     scene.site.wait_for_line("the site will try the revision again");
 
-    // Edit a key locally. The site repairs the edit only after it has applied the revision that the hub currently
-    // offers. The repaired value therefore shows which revision the site runs while the maintenance window is closed.
+    // Edit a key locally. The site overwrites the edit only after it has applied the revision that the hub currently
+    // offers. The restored value therefore shows which revision the site runs while the maintenance window is closed.
     run(&scene.site, &["kv", "put", "config/rule", "edited"]);
     let read_rule = || Some(read_key(&scene.site, "config/rule", "")).filter(|rule| rule != "edited");
     assert_eq!(poll_until(WAIT_TIMEOUT, "repair of the key", read_rule), "accept");

@@ -106,7 +106,7 @@ fn unpack_archive(archive: &PathBuf) -> String {
 }
 
 #[test]
-fn a_secret_appears_only_where_a_token_may_read_it() {
+fn secrets_do_not_leak_into_api_responses_or_logs_or_debug_archives() {
     let (lab, (target, received), (alerts, alerted)) =
         (Lab::new(), start_request_echo_server(500), start_request_echo_server(200));
     let fill = |text: &str| {

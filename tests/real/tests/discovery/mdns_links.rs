@@ -15,7 +15,8 @@ use serde_json::json;
 use super::json_array_len;
 use super::mdns::Responder;
 
-/// Connects two hosts with a cable between their new interfaces `eth1`. Returns `second` with its address on that link.
+/// Connects two hosts with a cable between their new interfaces `eth1`. Returns a copy of `second` whose address is the
+/// address of its `eth1` interface.
 fn add_second_link(first: &Host, second: &Host) -> Host {
     let ip = |host: &Host, words: &str| {
         expect_success(host.command(Path::new("ip")).args(words.split(' ')).output().expect("ip can be started"));

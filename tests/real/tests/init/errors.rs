@@ -50,7 +50,7 @@ fn init_leaves_the_disk_unchanged_if_the_invitation_is_bad_or_the_hub_is_unreach
     fails(&format!("-join={}", invite("-site -address=10.88.0.2:9")), "could not reach the hub");
     fails(&format!("-join={}", invite("-site -address=unknown.example.com")), "could not reach the hub");
 
-    // None of the following failures may use up the invitation.
+    // The invitation must remain usable after each of the following failures.
     host.expect("mount -t tmpfs -o ro tmpfs /srv");
     fails(&format!("-join={client} -config-dir=/srv/x"), "could not write /srv/x");
     fails(&format!("-join={client} -config-dir=/etc/lictor.d/x -data-dir=/srv/x"), "could not write /srv/x");

@@ -53,7 +53,8 @@ fn wait_for_revision(till: &Machine, revision: &str) {
     retry_script_until_success(till, &format!("[ \"$( {read} )\" = '{revision} {revision}' ]"));
 }
 
-/// Searches the machine's files for the invitation, as text and as the bytes of its secret.
+/// Asserts that the machine's lictor configuration and data files contain neither the invitation's text nor the bytes
+/// of its secret.
 fn assert_has_no_copy_of(machine: &Machine, invitation: &str) {
     let secret = agent_core::ca::invitation::Invitation::parse(invitation).expect("an invitation").secret;
     let files = machine.run("tar -c /etc/lictor.d /var/lib/lictor 2>/dev/null").stdout;
@@ -64,7 +65,7 @@ fn assert_has_no_copy_of(machine: &Machine, invitation: &str) {
 }
 
 #[test]
-fn a_hub_and_its_sites_and_their_clients_can_be_set_up_from_one_disk_image() {
+fn a_hub_and_sites_with_client_agents_can_be_set_up_from_one_disk_image() {
     let count: u8 = std::env::var("SHOPS").map_or(2, |count| count.parse().unwrap());
     let (internet, installed) = (Internet::with_names(&[("hub.example.com", 2)]), installed_image());
     let hubs = [2, 3, 4].map(|number| internet.add(Machine::boot(&format!("hub{number}"), Some(&installed)), number));

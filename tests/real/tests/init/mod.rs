@@ -1,4 +1,4 @@
-//! `lictor init`: from an empty machine to a secure cluster, hub, site or client agent of a site.
+//! Tests `lictor init`, which sets up an empty machine as a secure cluster, a hub, a site, or a client agent of a site.
 
 mod cluster;
 mod errors;

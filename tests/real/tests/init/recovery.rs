@@ -34,7 +34,7 @@ fn a_former_ca_cannot_be_removed_while_a_recently_disconnected_site_needs_it() {
 }
 
 #[test]
-fn a_revoked_server_blocks_no_join_and_causes_no_doctor_warning_while_still_running() {
+fn a_still_running_revoked_server_does_not_block_joins_or_cause_doctor_warnings() {
     let (internet, image) = (Internet::with_names(&[]), installed_image());
     let boot = |number: u8| internet.add(Machine::boot(&format!("host{number}"), Some(&image)), number);
     let [stolen, second, third, spare] = [2, 3, 4, 5].map(boot);

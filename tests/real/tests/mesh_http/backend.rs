@@ -1,7 +1,8 @@
 //! An HTTP/1.1 service that echoes each request in its response.
 //!
-//! `/drop` closes the connection instead, `/hang` never responds, `/bytes/N` sends N bytes, and `/count` responds with
-//! the length of the request body. `/events` sends chunks forever, and `/upgrade` switches to echoing raw bytes.
+//! Some paths behave differently. `/drop` closes the connection, `/hang` never responds, `/bytes/N` sends N bytes, and
+//! `/count` responds with the length of the request body. `/events` sends chunks forever, and `/upgrade` switches to
+//! echoing raw bytes.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};

@@ -34,7 +34,8 @@ fn ntlm_clients_take_turns_if_a_service_allows_only_one_connection() {
         client.send(b"GET / HTTP/1.1\r\nHost: api\r\nAuthorization: NTLM secret\r\n\r\n").unwrap();
         assert_eq!(client.read_response().unwrap().status, 200);
         assert_eq!(backend.state.connections.load(Ordering::Relaxed), index + 2);
-        // Use a short wait, so that the pool's idle timeout cannot be the reason why the previous connection closes.
+        // Use a short timeout, so that the test cannot pass merely because the connection pool's idle timeout closes
+        // the previous connection.
         poll_until(AGENT_TIMEOUT / 3, "the end of the previous connection", || {
             (backend.state.closed_connections.load(Ordering::Relaxed) == index + 1).then_some(())
         });

@@ -36,7 +36,8 @@ fn put(network: &Network, place: usize, path: &str, body: &Value) {
     assert!(["", "true"].contains(&response.trim()), "{body}: {response}");
 }
 
-/// Registers a caller with an upstream for each of [`SERVICES`], starting at [`UPSTREAM_PORT`].
+/// Registers a caller with an upstream for each of [`SERVICES`]. The upstreams listen on consecutive ports, starting at
+/// [`UPSTREAM_PORT`].
 fn register_caller(network: &Network, place: usize, agent: &Agent) {
     let address = agent.address.to_string();
     let upstream = |(port, (name, _)): (u16, (&str, &str))| json!({"DestinationName": name, "LocalBindAddress": address, "LocalBindPort": port});

@@ -123,7 +123,7 @@ fn a_tcp_proxy_rejects_http_requests_if_an_l7_intention_applies() {
     assert_eq!(backend.request_count("GET /denied"), 0);
 }
 
-/// Generates an Ed25519 key, and returns a key set with that key and a JWT signed by it.
+/// Generates an Ed25519 key. Returns a key set that contains the key, and a JWT signed with the key.
 fn key_set_and_token() -> (Value, String) {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let openssl = |arguments: &str| {

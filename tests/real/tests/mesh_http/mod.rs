@@ -25,7 +25,7 @@ use self::backend::Backend;
 /// The upstream port through which `web` reaches `api`, on the test's own address.
 const UPSTREAM_PORT: u16 = 9191;
 
-/// An agent whose services speak HTTP, with the caller `web`.
+/// An agent whose services speak HTTP. The service `web` is the caller.
 struct Mesh {
     agent: Agent,
 }

@@ -56,8 +56,8 @@ fn a_client_agent_enforces_intentions_for_new_callers_while_servers_are_down() {
         json!([{"Action": "deny", "HTTP": {"PathPrefix": "/admin"}}, {"Action": "allow", "HTTP": {"PathPrefix": "/"}}]);
     let sources = json!([{"Name": "web", "Permissions": permissions}, {"Name": "other", "Action": "allow"}, {"Name": "*", "Action": "deny"}]);
     mesh.write_config_entry(&json!({"Kind": "service-intentions", "Name": "api", "Sources": sources}));
-    // Route `/ping` to a separate service. The test can then confirm that a caller has loaded its routes and
-    // certificate without contacting `api`.
+    // Route `/ping` to a separate service. The test can then confirm, without contacting `api`, that a caller has
+    // loaded its routes and certificate.
     let route = json!({"Match": {"HTTP": {"PathExact": "/ping"}}, "Destination": {"Service": "ping"}});
     mesh.write_config_entry(&json!({"Kind": "service-router", "Name": "api", "Routes": [route]}));
     let _backends = [mesh.add_instance("api", "api"), mesh.add_instance("ping", "ping")];

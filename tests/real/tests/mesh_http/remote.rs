@@ -52,8 +52,8 @@ fn requests_from_a_peer_obey_l7_intentions_and_fail_once_the_peering_is_deleted(
     poll_until(AGENT_TIMEOUT, "a response from the peer", || (status("GET /") == 200).then_some(()));
     assert_eq!(status("POST /"), 403);
 
-    // After the peering is deleted, requests must be denied. This is so even though the caller still knows the
-    // service's address, and the service's proxy still has the peer's CA roots.
+    // After the peering is deleted, requests must be denied, even though the caller still knows the service's address
+    // and the service's proxy still has the peer's CA roots.
     run(&west, &["peering", "delete", "-name=east"]);
     poll_until(AGENT_TIMEOUT, "a denied request", || (status("GET /") != 200).then_some(()));
     assert!((0..5).all(|_| status("GET /deleted") != 200));

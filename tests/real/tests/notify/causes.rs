@@ -113,7 +113,7 @@ fn an_alert_is_raised_when_the_stable_revision_fails_on_a_newly_joined_node() {
 }
 
 #[test]
-fn an_offline_site_is_listed_as_behind_after_a_label_change_alters_its_desired_state() {
+fn an_offline_site_is_marked_as_behind_when_a_new_label_alters_its_desired_state() {
     let (hub, address) = (Hub::start("rollouts"), unique_address());
     let shop = hub.start_shop(address);
     hub.apply(r#"assignment "large" { sites = { size = "large" } keys "config/" { values = { tills = "9" } } }"#);

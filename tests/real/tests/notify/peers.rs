@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use super::receiver::Receiver;
 use super::{OUTPUT_WITH_MARKUP, Server, TIMEOUT, notifier_status, notify_block, plugin_block, set_check_status};
 
-/// Starts an Alertmanager without clustering, in which an alert without an end time expires after 2 seconds.
+/// Starts an Alertmanager with clustering disabled. An alert that has no end time expires there after 2 seconds.
 fn start_alertmanager() -> Peer {
     Peer::start(|directory, address| {
         let config = directory.join("alertmanager.yml");
@@ -70,7 +70,7 @@ fn an_alertmanager_alert_keeps_firing_until_the_check_recovers() {
 }
 
 #[test]
-fn an_alertmanager_alert_is_resolved_although_the_agents_clock_is_ahead() {
+fn an_alertmanager_alert_is_resolved_even_if_the_agent_clock_is_ahead() {
     let peer = start_alertmanager();
     let environment = [
         ("LD_PRELOAD", faketime_library()),

@@ -32,8 +32,8 @@ pub struct Receiver {
 }
 
 impl Receiver {
-    /// Starts the server. It accepts every path except those below `/missing`. Those get a 404 response that quotes the
-    /// path.
+    /// Starts the server. For a path that starts with `/missing`, the server sends a 404 response that quotes the path.
+    /// It accepts every other path.
     pub fn start() -> Receiver {
         let (is_offline, accepted) = (Arc::<AtomicBool>::default(), Arc::<Mutex<Vec<ReceivedRequest>>>::default());
         let shared = (Arc::clone(&is_offline), Arc::clone(&accepted));

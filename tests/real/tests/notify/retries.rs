@@ -13,7 +13,8 @@ use tokio::time::Instant;
 use super::receiver::{ReceivedRequest, read};
 use super::{Server, TIMEOUT, notifier_status, notify_block, plugin_block, set_check_status, try_set_check_status};
 
-/// Starts an agent whose notifier `ops` posts to a receiver. `respond` returns the status and any headers.
+/// Starts a mock receiver, and an agent whose notifier `ops` posts to that receiver. `respond` takes the body of a
+/// request, and returns the status and any headers of the response.
 fn start(
     respond: impl Fn(&str) -> &'static str + Send + 'static,
 ) -> (Server, mpsc::Receiver<(Instant, ReceivedRequest)>) {

@@ -82,7 +82,7 @@ fn plugin_checks_pass_in_a_small_address_space() {
     command
         .args(["-c", &format!("ulimit -v {}; exec \"$0\" \"$@\"", (230 << 10) + binary_kib)])
         .arg(Binary::Peer.path());
-    // Use one malloc arena to mimic the static binary, whose C library reserves no memory for each thread.
+    // Use one malloc arena to mimic the static binary, whose C library does not reserve memory per thread.
     command.env("MALLOC_ARENA_MAX", "1");
 
     let server = Agent::spawn(command, site.server, &["-server", "-bootstrap", "-config-file", &config]);

@@ -132,7 +132,7 @@ fn an_old_version_keeps_its_precompiled_variants_after_a_rollback_and_another_pu
 }
 
 #[test]
-fn a_signed_precompiled_file_can_be_pushed_and_runs_on_server_and_edge_agent() {
+fn a_signed_precompiled_plugin_runs_on_a_server_and_an_edge_agent_after_a_push() {
     let site = Site::new();
     let config = [site.trust.as_str(), PUBLISHED_PLUGIN_BLOCK, SERVICE_WITH_PLUGIN_CHECK];
     let (server, edge) = (site.start_server(&config), site.start_edge(&config));

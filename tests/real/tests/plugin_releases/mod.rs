@@ -1,7 +1,8 @@
 //! Plugin distribution: releases, restarts, the status of each node, and bundled plugins.
 //!
-//! Servers and commands use the `Peer` binary. The client agent `edge` uses the `Lictor` binary, which `tests/edge`
-//! replaces with the edge build. In the regular suite, that agent has `plugin_compile = false` instead.
+//! The servers and the CLI commands use the `Peer` binary. The client agent `edge` uses the `Lictor` binary, which
+//! `tests/edge` replaces with the edge build. The regular suite imitates the edge build by setting
+//! `plugin_compile = false` on that agent.
 
 mod bundled;
 mod faults;
@@ -107,8 +108,8 @@ impl Site {
         agent
     }
 
-    /// Runs a command against the server. Returns the command's standard output and error, as `Err` if the command
-    /// fails.
+    /// Runs a command against the server. Returns the command's stdout followed by its stderr, in `Ok` if the command
+    /// succeeds and in `Err` if it fails.
     fn try_run(&self, words: &[&str]) -> Result<String, String> {
         let mut command = Command::new(Binary::Peer.path());
         let done = command.args(words).env("CONSUL_HTTP_ADDR", format!("{}:8500", self.server)).output();
@@ -121,12 +122,12 @@ impl Site {
         self.try_run(words).unwrap_or_else(|output| panic!("{words:?} failed: {output}"))
     }
 
-    /// Pushes a signed release with only this machine's variant, which saves time.
+    /// Pushes a signed release. To save time, the release is precompiled only for this machine's architecture.
     fn push(&self, file: &str) {
         self.run(&["plugin", "push", file, "-key", &self.key, "-target", std::env::consts::ARCH]);
     }
 
-    /// Waits until `plugin show` has a line for the node with all of these parts.
+    /// Waits until `plugin show` prints a line for `node` that contains every string in `parts`.
     fn wait_for_plugin_show_row(&self, node: &str, parts: &[&str]) {
         let is_row = |line: &str| line.starts_with(&format!("{node} ")) && parts.iter().all(|part| line.contains(part));
         poll_until(WAIT_TIMEOUT, &format!("row of {node} with {parts:?}"), || {

@@ -139,7 +139,7 @@ impl PipelineFleet {
         self.wait_for_hub_json("end of the rollout", "/v1/fleet/rollout", has_ended)["Rollout"]["Phase"].take()
     }
 
-    /// Checks each site directly, because the hub still shows the last report of a site that has just crashed.
+    /// Queries each site directly, because after a site crashes, the hub still shows that site's last report.
     fn wait_until_all_sites_have_only_the_good_key_and_files(&mut self) {
         let expected = BTreeMap::from(["good.conf", "till.conf"].map(|name| (name.into(), "good".to_owned())));
         for site in 0..self.sites.len() {
@@ -184,8 +184,8 @@ fn three_bad_revisions_are_undone_at_every_site_and_the_history_records_each_cau
     let events = scene.wait_for_event(1, "rollout-complete");
     assert_eq!(scene.fleet_events(&events), [stored, started, passed, passed, passed, "hub rollout-complete"]);
 
-    // The crashing revision uses a long wait. With a short wait, the hub could mark a crashing site as failed before
-    // the site has reverted.
+    // Roll out the `crashing` revision with a long `-wait`. With a short one, the hub could mark a crashing site as
+    // failed before the site has reverted the revision.
     for (revision, name, wait, kind, cause) in [
         (2, "failing", "-wait=1s", "site-failed", "check service:till is critical"),
         (3, "unknown", "-wait=1s", "site-rejected", r#"the command "unknown" is not in the site's fleet.commands"#),

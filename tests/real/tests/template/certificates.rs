@@ -17,7 +17,7 @@ const TEMPLATE: &str = r#"
 {{- range $name, $pair := $all }}{{ print $pair.Cert $pair.Key | writeToFile $name "" "" "0600" }}{{ end }}"#;
 
 #[test]
-fn a_generated_certificate_matches_its_key_and_is_valid_for_its_names_and_issuer() {
+fn a_generated_certificate_matches_its_key_and_passes_openssl_verification() {
     let directory = tempfile::tempdir().unwrap();
     let folder = directory.path();
     let openssl = |line: &str| {

@@ -1,5 +1,5 @@
-//! A template with many keys shares connections among the keys if the agent supports streaming. Otherwise the template
-//! falls back to blocking queries.
+//! If the agent supports streaming, a template that reads many keys watches them over shared connections. Otherwise the
+//! template falls back to blocking queries.
 
 use real::http::get;
 

@@ -21,8 +21,8 @@ fn start_agent_with_templates(folder: &Path, config: &str, templates: &[&str]) -
     agent
 }
 
-/// Waits until the first template's error contains `text`. An empty `text` waits until there is no error. Returns the
-/// states of all templates.
+/// Waits until the first template's error contains `text`. If `text` is empty, waits until that template has no error.
+/// Returns the states of all templates.
 fn wait_for_error(agent: &Agent, text: &str) -> Value {
     poll_until(AGENT_TIMEOUT, &format!("the error {text:?}"), || {
         let states = get(agent.address, "/v1/agent/templates");

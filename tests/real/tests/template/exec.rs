@@ -207,7 +207,7 @@ fn a_stop_signal_during_a_restart_reaches_the_old_child_and_cancels_the_restart(
 }
 
 #[test]
-fn killing_a_child_after_the_timeout_is_logged() {
+fn a_message_is_logged_when_the_child_is_killed_after_the_kill_timeout() {
     let directory = tempfile::tempdir().unwrap();
     let folder = directory.path();
     let mut running =

@@ -138,7 +138,7 @@ fn secrets_are_fetched_again_when_the_wrapped_token_file_changes() {
 }
 
 #[test]
-fn pki_cert_reuses_the_certificate_in_the_destination_file() {
+fn the_pki_cert_function_reuses_the_certificate_in_the_destination_file() {
     let vault = MockVault::start(|_, _| {
         let directory = tempfile::tempdir().unwrap();
         for words in [&["tls", "ca", "create"][..], &["tls", "cert", "create", "-server"]] {

@@ -122,7 +122,7 @@ fn answer_as_proxy_and_vault(mut stream: TcpStream, config: &Arc<ServerConfig>) 
 }
 
 #[test]
-fn environment_variables_set_the_proxy_path_prefix_and_ca_of_the_vault_client() {
+fn the_vault_client_reads_its_address_and_proxy_and_ca_from_environment_variables() {
     let issued = rcgen::generate_simple_self_signed(["vault.invalid".to_owned()]).unwrap();
     let key = PrivatePkcs8KeyDer::from(issued.signing_key.serialize_der());
     let config = ServerConfig::builder().with_no_client_auth();

@@ -110,7 +110,7 @@ fn incomplete_or_mismatched_files_stay_unchanged_until_vault_issues_a_certificat
 }
 
 #[test]
-fn the_child_starts_while_vault_is_down_even_if_the_certificate_is_due_for_renewal_or_not_yet_valid() {
+fn the_child_starts_during_a_vault_outage_even_if_the_certificate_needs_renewal_or_is_not_yet_valid() {
     for (from_year, until_year) in [(2001, 2200), (2150, 2200)] {
         let directory = tempfile::tempdir().unwrap();
         let folder = directory.path();

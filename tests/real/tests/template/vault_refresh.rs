@@ -72,7 +72,7 @@ fn a_secret_without_a_future_expiry_is_not_fetched_every_second() {
 }
 
 #[test]
-fn a_certificate_is_replaced_when_it_expires_by_vaults_clock() {
+fn a_certificate_is_replaced_when_it_expires_according_to_the_vault_clock() {
     let vault = MockVault::start(|_, _| {
         (200, json!({"date": "Thu, 31 Dec 2099 23:59:58 GMT", "data": certificate_data(2001, 2100)}))
     });
@@ -85,7 +85,7 @@ fn a_certificate_is_replaced_when_it_expires_by_vaults_clock() {
 }
 
 #[test]
-fn an_existing_certificate_is_reused_only_if_it_is_valid_by_vaults_clock() {
+fn an_existing_certificate_is_reused_only_if_it_is_valid_according_to_the_vault_clock() {
     for (date, old, is_reused) in [
         ("Mon, 01 Jan 2001 12:00:00 GMT", certificate_data(2001, 2002), true),
         ("Fri, 01 Jan 2100 12:00:00 GMT", current_certificate_data(), false),
@@ -100,7 +100,7 @@ fn an_existing_certificate_is_reused_only_if_it_is_valid_by_vaults_clock() {
 }
 
 #[test]
-fn a_reused_certificate_is_checked_again_if_the_first_request_for_vaults_time_fails() {
+fn a_reused_certificate_is_checked_again_if_the_first_read_of_the_vault_clock_fails() {
     let new = certificate_data(2100, 2200);
     let expected = certificate_and_key_pem(&new);
     let vault = MockVault::start(move |path, count| match (path, count) {

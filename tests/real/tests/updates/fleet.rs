@@ -72,7 +72,7 @@ fn a_bad_release_is_undone_in_the_first_stage_of_its_rollout() {
 }
 
 #[test]
-fn one_command_updates_every_node_and_restarts_a_sites_servers_one_at_a_time() {
+fn one_command_updates_every_node_and_restarts_the_servers_of_a_site_one_at_a_time() {
     let (hub, count) = (Hub::start(), site_count());
     let mut sites = start_sites(&hub, count);
     assert!(sites[1][3].agent.run_cli(&["kv", "put", "kept", "yes"]).0);

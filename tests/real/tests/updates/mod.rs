@@ -153,7 +153,8 @@ impl Node {
         self.directory.join(&self.name).join("releases")
     }
 
-    /// Sends a request, unless the agent is restarting.
+    /// Sends a GET request and returns the JSON response. Returns `None` on failure, for example while the agent is
+    /// restarting.
     fn try_get(&self, path: &str) -> Option<Value> {
         let response = Connection::open(self.agent.address).ok()?.request("GET", path, b"").ok()?;
         serde_json::from_slice(&response.body).ok()

@@ -1,4 +1,4 @@
-//! Tests the rules by which a node accepts releases, and tests the node's supervisor.
+//! Tests a node's supervisor, and the rules that decide whether a node accepts a release.
 
 use rustix::process::Signal;
 
@@ -22,7 +22,7 @@ fn assign_unchecked(hub: &Hub, text: &str) {
 }
 
 #[test]
-fn a_node_rejects_unsigned_altered_untrusted_or_replayed_releases_and_accepts_a_key_rotation() {
+fn a_node_rejects_unauthorized_or_replayed_releases_and_accepts_a_key_rotation() {
     let (hub, mut node) = start_hub_and_site();
     let (successor, fragment) = (Publisher::generate(), |name: &str| format!("node_meta {{ release = {name:?} }}"));
     let text_of = |directory: PathBuf| fs::read_to_string(directory.join("release.json")).unwrap();

@@ -15,7 +15,7 @@ use crate::world::Report;
 /// The timeout for the cluster to reach an expected state.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long to verify that no second management token appears.
+/// How long the test keeps checking that no second management token appears.
 const DUPLICATE_TOKEN_CHECK_DURATION: Duration = Duration::from_secs(2);
 
 fn world_with_acls(seed: u64) -> World {

@@ -1,8 +1,9 @@
 //! The HTTP clients of a simulated cluster. They treat all agents as interchangeable.
 //!
-//! KV and lock clients must have linearizable histories. Ledger writers record their acknowledged writes, which must
-//! survive. A registrar registers one service. Watchers send blocking queries for a key that another client keeps
-//! changing. Each client reports its requests and responses to the invariant checkers.
+//! The histories of the KV and lock clients must be linearizable. Each ledger writer writes a series of distinct keys
+//! and records the acknowledged writes, which must survive. The registrar repeatedly registers one service. Watchers
+//! send blocking queries for a key that another client keeps changing. Each client reports its requests and responses
+//! to the invariant checkers.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -231,8 +232,8 @@ pub async fn change_watched_key(scene: ClientContext) {
     }
 }
 
-/// Writes the watched key for the last time, in consecutive log entries. Runs after the other writers have stopped,
-/// because any later change would hide a lost wake-up.
+/// Writes the last values of the watched key, in consecutive log entries. This function runs after the other writers
+/// have stopped, because any later change would wake the watchers and so hide a lost wake-up.
 pub async fn write_final_watched_values(scene: ClientContext) {
     let (_, mut client) = scene.random_client("changer");
     // The first pause lets the other writers finish. The last write moves the log index past the watched key's index.
@@ -243,7 +244,7 @@ pub async fn write_final_watched_values(scene: ClientContext) {
     tokio::time::sleep(Duration::from_millis(WAKE_DELAY_MS_MAX * 11 / 10)).await;
 }
 
-/// Watches the watched key with blocking queries, switching agents periodically.
+/// Sends blocking queries for `WATCHED_KEY`, and periodically switches to a random server.
 pub async fn run_watcher(scene: ClientContext, number: u64) {
     while scene.running.load(Ordering::Relaxed) {
         // Query only servers: a client agent would forward the query to an arbitrary server.

@@ -13,14 +13,15 @@ use super::clients::SERVICE_STATUS_RECORD;
 use super::hosts::Host;
 use super::life::AgentProcess;
 
-/// The timeout after healing for all servers to become voters and converge.
+/// How long the servers may take to become voters and converge after the faults are healed.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The timeout for the catalog to show that an agent is gone.
 const FAILURE_DETECTION_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl World {
-    /// Checks that all servers are voters, have converged, and have all acknowledged writes.
+    /// Checks that all servers are voters, that they have converged, and that they have not lost any acknowledged
+    /// write.
     pub(super) fn converge(&mut self) {
         let mut why = String::new();
         let agrees = self.run_until(CONVERGENCE_TIMEOUT, |world| match world.describe_divergence() {

@@ -103,17 +103,17 @@ impl Host {
         SocketAddr::new(self.ip, 8500)
     }
 
-    /// Sets the feature level that the agent advertises from the next start.
+    /// Sets the feature level that the agent will advertise when it next starts.
     pub fn set_level(&mut self, level: Level) {
         self.settings.gossip.identity.level = level;
     }
 
-    /// Enables ACLs with a default policy of `deny` from the next start.
+    /// Enables ACLs with a default policy of `deny`. This takes effect when the agent next starts.
     pub fn enable_acls(&mut self) {
         (self.settings.access.enabled, self.settings.access.default) = (true, ByDefault::Deny);
     }
 
-    /// Enables the mesh CA, sidecar proxies and gateways from the next start.
+    /// Enables the mesh CA, sidecar proxies and gateways. This takes effect when the agent next starts.
     pub fn enable_mesh(&mut self) {
         self.settings.config.mesh_authority = Some(Secret::default());
         (self.settings.config.runs_sidecars, self.settings.config.gateways) =

@@ -1,7 +1,7 @@
 //! One run of an agent process, from its start until it exits or is killed.
 //!
-//! Each run has its own runtime, so the run has its own clock and a kill drops all its tasks at once. The disk,
-//! addresses and wall time belong to the host.
+//! Each run has its own runtime. The run therefore has its own clock, and killing the process drops all its tasks at
+//! once. The disk, addresses and wall time belong to the host.
 
 use std::future::Future;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -124,7 +124,7 @@ impl AgentProcess {
         self.runtime.block_on(async { tokio::time::sleep(Duration::from_millis(ms)).await });
     }
 
-    /// Advances the process's clock by the time that it was paused.
+    /// Advances the process's clock by `time`, the duration for which the process was paused.
     pub fn advance_clock(&self, time: Duration) {
         self.runtime.block_on(async { tokio::time::advance(time).await });
     }
@@ -151,7 +151,8 @@ impl AgentProcess {
         self.with_agent(|agent| agent.server().map(|server| server.consensus.clone()))?
     }
 
-    /// Answers a UDP DNS query forwarded by a client agent, if the agent is a server whose state is ready.
+    /// Answers a UDP DNS query as if a client agent had forwarded it. Returns `None` unless this agent is a running
+    /// server whose state is ready.
     pub fn ask_dns(&self, packet: &[u8]) -> Option<Vec<u8>> {
         let ProcessState::Runs(running) = &*self.lock_state() else { return None };
         let head = DnsHead { tcp: false, policy: policy::encode(&DnsConfig::default()), resolved: None };

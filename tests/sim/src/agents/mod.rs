@@ -61,8 +61,8 @@ pub struct Plan {
     pub servers: usize,
     /// The number of client agents.
     pub clients: usize,
-    /// Whether clocks stop with their processes, as on suspended machines. Leases are then unreliable, so only
-    /// consistent reads must be linearizable.
+    /// Whether a process's clock stops while the process is paused, as on a suspended machine. Leader leases are then
+    /// unreliable, so linearizability is required only of consistent reads.
     pub freezes_clocks: bool,
     /// The duration of fault injection.
     pub chaos: Duration,
@@ -157,8 +157,8 @@ impl World {
         }
     }
 
-    /// Runs until `is_done`, which is polled every 100 ms, returns true, or until `limit` elapses. Returns whether
-    /// `is_done` returned true.
+    /// Runs the simulation until `is_done` returns true or `limit` elapses. `is_done` is polled every 100 ms. Returns
+    /// whether it returned true.
     fn run_until(&mut self, limit: Duration, mut is_done: impl FnMut(&mut World) -> bool) -> bool {
         let ends = self.ground.clock.deadline_us(limit);
         while self.ground.clock.elapsed_us() < ends {

@@ -93,7 +93,7 @@ impl Nat {
         SocketAddr::new(self.public, public_port)
     }
 
-    /// Returns the local port to which a live mapping delivers a datagram.
+    /// Returns the local port for an inbound datagram, or `None` if no unexpired mapping matches the datagram.
     fn map_inbound(&self, from: SocketAddr, to: SocketAddr, now_us: u64) -> Option<u16> {
         self.mappings.iter().find_map(|(&(port, remote), mapping)| {
             let is_match = remote == from && to == SocketAddr::new(self.public, mapping.public_port);

@@ -38,8 +38,8 @@ impl World {
         self.check_blocking_queries();
     }
 
-    /// Cleans up agents that exited on their own, so that they can restart as under a supervisor. A failure to start is
-    /// a violation.
+    /// Cleans up agents that exited on their own, so that they can be restarted as a supervisor would restart them.
+    /// Records a violation if an agent failed to start, or if it exited while `may_exit` is false.
     fn reap_exited_agents(&mut self) {
         for place in 0..self.hosts.len() {
             let Some(why) = self.hosts[place].life.as_ref().and_then(AgentProcess::failure) else { continue };

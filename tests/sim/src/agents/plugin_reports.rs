@@ -50,7 +50,8 @@ impl World {
             fleet.changed.iter().for_each(|changed| changed.notify_one());
             self.expect_reports(0, &version, None)?;
 
-            // Crash the leader. The reports stay the same, so only the election can cause the agents to resend them.
+            // Crash the leader. The plugin status does not change, so only the election can cause the agents to resend
+            // their reports.
             let is_leader =
                 |life: &AgentProcess| life.consensus().is_some_and(|consensus| consensus.leadership().is_self);
             let leader = self.hosts.iter().position(|host| host.life.as_ref().is_some_and(is_leader)).unwrap_or(0);

@@ -15,8 +15,9 @@ use tokio::sync::mpsc;
 
 use super::net::{Datagram, Net};
 
-/// The MTU of the QUIC socket. ECDSA signatures vary in length, and their randomness cannot be seeded. With jumbo
-/// frames a whole handshake flight fits one datagram, so that the number of datagrams depends only on the seed.
+/// The MTU of the QUIC socket. It allows jumbo frames, because ECDSA signatures vary in length and their randomness
+/// cannot be seeded. A whole handshake flight then fits in one datagram, so the number of datagrams depends only on the
+/// seed.
 const MTU: u16 = 9_000;
 
 /// The grace period of the injected reconnect bug, in microseconds. The period starts when the first datagram arrives

@@ -41,15 +41,15 @@ pub struct ClientContext {
 /// The invariant checkers.
 #[derive(Default)]
 pub struct Checks {
-    /// The checker that each term has at most one leader.
+    /// Checks that each term has at most one leader.
     pub leaders: SingleLeaderChecker,
-    /// The checker that all servers apply the same log prefix.
+    /// Checks that all servers apply the same log prefix.
     pub prefixes: AppliedPrefixChecker,
-    /// The checker that acknowledged writes survive.
+    /// Checks that acknowledged writes survive.
     pub durability: Durability,
-    /// The checker that indexes never decrease on one agent.
+    /// Checks that an agent's indexes never decrease.
     pub index: IndexOrderChecker,
-    /// The checker that the histories of keys are linearizable.
+    /// Checks that the history of each key is linearizable.
     pub histories: Histories,
     /// The pending blocking queries, which must not miss a change.
     pub asleep: Vec<(u64, PendingQuery)>,
@@ -71,7 +71,7 @@ pub struct PendingQuery {
     pub seen: u64,
     /// The run number of the agent process that received the query.
     pub life: u64,
-    /// The agent's uptime at which the simulation first noticed a change to the watched key with an index above `seen`.
+    /// The agent's uptime when the simulation first noticed that the watched key's index was above `seen`.
     pub overdue_since_ms: Option<u64>,
 }
 

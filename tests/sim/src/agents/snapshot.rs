@@ -14,7 +14,7 @@ use crate::world::Report;
 /// The timeout for the cluster to reach an expected state.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The number of keys. With `VALUE_BYTES` each, they make a snapshot of several chunks.
+/// The number of keys. Each value is `VALUE_BYTES` long, so the snapshot spans several chunks.
 const KEY_COUNT: usize = 50;
 const VALUE_BYTES: usize = 20_000;
 

@@ -15,7 +15,7 @@ use crate::world::Report;
 /// The timeout for a server to respond, or for the cluster to reach an expected state.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long to verify that an outdated server is not added.
+/// How long the simulation keeps checking that an outdated server is not added to the cluster.
 const OUTDATED_SERVER_CHECK_DURATION: Duration = Duration::from_secs(20);
 
 /// Runs the upgrade for `seed`. Call outside a runtime.

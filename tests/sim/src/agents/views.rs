@@ -123,8 +123,8 @@ impl World {
 }
 
 impl Observations {
-    /// Finds a watcher whose last response differs from the last direct read. Unrelated writes advance the index of a
-    /// mesh query without waking the query, so indexes are not compared.
+    /// Finds a watcher whose last response differs from the last direct read in status or body. Indexes are not
+    /// compared, because unrelated writes advance the index of a mesh query without waking the query.
     fn find_lagging_watcher(&self) -> Option<(usize, Option<&Response>, &Response)> {
         let mut pairs = WATCHERS
             .iter()

@@ -158,8 +158,8 @@ impl World {
         self.start(thief)
     }
 
-    /// Starts a thief on a copy of the hub's only server, and has the thief issue a certificate to [`FORGED_CLIENT`].
-    /// Then powers off the thief and that client.
+    /// Starts a thief on a copy of the disk of the hub's only server, and makes the thief issue a certificate to
+    /// [`FORGED_CLIENT`]. Then powers off the thief and that client.
     fn steal_ca_key(&mut self) -> Result<(), String> {
         self.steal(HUB[0])?;
         self.request(THIEF, "", "PUT kv/owner", "\"thief\"")?;

@@ -12,8 +12,8 @@ use crate::federation::driver::Driver;
 use crate::federation::host::Address;
 use crate::world::Report;
 
-/// Revokes a running client agent, and then lets a client agent with the same name join with a new invitation. The
-/// thief, which has a copy of the old disk, must still be rejected.
+/// Revokes a client agent while a thief is running on a copy of that agent's disk. The real client agent then rejoins
+/// under the same name with a new invitation. The thief must still be rejected afterward.
 pub fn run_client_revocation(seed: u64) -> Report {
     simulate(seed, |world| {
         world.install_hub()?;
@@ -99,8 +99,8 @@ impl World {
         Ok(())
     }
 
-    /// Points the hub's DNS name at the thief, then at the real hub, and then at the thief again. A site may accept the
-    /// thief only as long as the site has not reached the real hub since the revocation.
+    /// Points the hub's DNS name at the thief, then at the real hub, and then at the thief again. Once a site has
+    /// reached the real hub after the revocation, that site must reject the thief.
     fn expect_only_uninformed_site_to_accept_thief(&mut self) -> Result<(), String> {
         let addresses: Vec<_> = self.hosts.iter().map(|host| host.node.ip()).collect();
         let is_site = |ip| [SITE.ip(), ABSENT_SITE.ip()].contains(&ip);

@@ -19,8 +19,8 @@ const ROTATE_CA_REQUEST: &str = "POST operator/ca/rotate";
 const LATE_CLIENT: Node = Node::hub("late", 13);
 const LATE_SITE: Node = Node { datacenter: "late", name: "late-shop", number: 23 };
 
-/// Rotates a hub's CA the maximum number of times, under load. During the rotations, a client agent and a site are
-/// powered off, and some invitations have not been used yet.
+/// Rotates a hub's CA the maximum number of times, under load. One client agent and one site stay powered off during
+/// the rotations. Some invitations are created before the rotations and used afterward.
 pub fn run_hub_rotation(seed: u64) -> Report {
     simulate(seed, |world| {
         let image = world.install_hub()?;

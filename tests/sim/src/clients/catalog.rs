@@ -1,4 +1,5 @@
-//! Registers and deregisters an instance of `web`, changes its health, and reads the health back.
+//! A simulated client that registers and deregisters an instance of `web`, changes the instance's health status, and
+//! reads that status back.
 
 use serde_json::json;
 use tokio::time::Instant;
@@ -41,7 +42,8 @@ pub async fn run(scene: ClientContext) {
         if scene.write(&mut client, path, &body.to_string()).await.is_some() {
             let mut checks = scene.oracle.checks();
             checks.durability.record_acknowledged(DURABILITY_RECORD_NAME, next);
-            // Rewriting the same status is not a change.
+            // Record a change only if the status is known to be different. Writing the same status again is not a
+            // change.
             if known.is_some_and(|before| before.as_deref() != next) {
                 checks.wake.record_change("service", sent_at, Instant::now());
             }

@@ -177,7 +177,7 @@ async fn watch(scene: &ClientContext, life: &ServerProcess, key: &'static str) {
 
 /// A watcher that is blocked until its key changes.
 pub struct PendingQuery {
-    /// The ID of this wait.
+    /// The ID that `register_query` assigned to this query.
     pub number: u64,
     /// The ID of the server.
     pub server: String,
@@ -192,7 +192,8 @@ pub struct PendingQuery {
 }
 
 impl PendingQuery {
-    /// Returns whether a change has been waiting for the watcher for longer than a normal wake-up can take.
+    /// Returns whether the watcher has stayed blocked after a change of its key for longer than a normal wake-up can
+    /// take.
     pub fn is_overdue(&mut self) -> bool {
         if key_state(&self.store.snapshot(), self.key).1 == self.seen {
             self.overdue_since = None;

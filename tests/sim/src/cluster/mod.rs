@@ -88,15 +88,15 @@ pub struct ClientContext {
 /// The invariant checkers.
 #[derive(Default)]
 pub struct Checks {
-    /// The checker that each term has at most one leader.
+    /// Checks that each term has at most one leader.
     pub leaders: SingleLeaderChecker,
-    /// The checker that all servers apply the same log prefix.
+    /// Checks that all servers apply the same log prefix.
     pub prefixes: AppliedPrefixChecker,
-    /// The checker that acknowledged writes survive.
+    /// Checks that acknowledged writes survive.
     pub durability: Durability,
-    /// The checker that indexes never decrease on one agent.
+    /// Checks that an agent's indexes never decrease.
     pub index: IndexOrderChecker,
-    /// The checker that the histories of keys are linearizable.
+    /// Checks that the history of each key is linearizable.
     pub histories: Histories,
     /// The pending blocking queries, which must not miss a change.
     pub asleep: Vec<PendingQuery>,
@@ -141,7 +141,7 @@ impl ClientContext {
         checks.values
     }
 
-    /// Registers a blocked watcher, and returns the ID of its wait.
+    /// Registers the query of a blocked watcher, and returns the query's ID.
     pub fn register_query(&self, life: &ServerProcess, key: &'static str, seen: u64) -> u64 {
         let number = self.next_value();
         let server = life.id.clone();

@@ -132,7 +132,8 @@ impl Servers {
         }
     }
 
-    /// Starts a stopped server from the current contents of its disk. Records a failure in [`Servers::startup_errors`].
+    /// Starts a stopped server from the current contents of its disk. If the server fails to start, the error is
+    /// recorded in [`Servers::startup_errors`].
     ///
     /// # Panics
     /// When a simulated disk does not open.

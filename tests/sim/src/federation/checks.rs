@@ -12,7 +12,7 @@ use super::plan::Datacenter::{self, Edge, Hub, Peer, Replica};
 use super::plan::{Node, Plan};
 use super::workload::{READER_TOKEN_NUMBERS, Workload};
 
-/// The number of seconds by which the start of a certificate's validity precedes its issue time.
+/// A certificate's validity starts this many seconds before the certificate is issued.
 const CERTIFICATE_BACKDATING_SECONDS: f64 = 3600.0;
 
 pub(super) struct Checks {
@@ -149,7 +149,7 @@ impl Checks {
         Ok(())
     }
 
-    /// Checks that the peer sees the healthy service of the hub's client agent.
+    /// Checks that the cluster peer sees one healthy instance of `web`, a service that runs on the hub's client agent.
     async fn check_exported_service(&self) -> Result<(), String> {
         let node = Peer.first_server();
         let instances = self.api.list(node, "health/service/web?peer=hub&passing&consistent", "").await?;

@@ -99,8 +99,8 @@ pub enum Fault {
     Restore(Datacenter),
     /// All servers of a datacenter are destroyed. New servers restore the backup.
     Rebuild(Datacenter),
-    /// All servers of a datacenter are replaced as in `Rebuild`. The datacenter has no WAN connectivity from before the
-    /// replacement until the new cluster's Raft index exceeds the old cluster's index.
+    /// All servers of a datacenter are replaced as in `Rebuild`, but the datacenter is first disconnected from the WAN.
+    /// It is reconnected when the new cluster's Raft index exceeds the old cluster's index.
     RebuildOffline(Datacenter),
 }
 

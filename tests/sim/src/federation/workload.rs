@@ -15,8 +15,8 @@ use crate::outside::SimRandom;
 /// The read-only tokens that are created and deleted. Token `n` has the secret `uuid(n)`.
 pub(super) const READER_TOKEN_NUMBERS: Range<u64> = 100..103;
 
-/// The number of replicated keys. With this many keys, a later write to the same key rarely hides a replication
-/// failure.
+/// The number of replicated keys. There are enough keys that a failed replication is rarely hidden by a later write to
+/// the same key.
 const REPLICATED_KEY_COUNT: u64 = 16;
 
 /// The results that the workload has observed.

@@ -93,7 +93,8 @@ impl Checks {
         Ok(keys)
     }
 
-    /// Checks that every hub server lists exactly the admitted sites, as online and without pending devices.
+    /// Checks that every hub server lists the admitted sites and no others. Each site must be online and have no
+    /// pending devices.
     async fn check_site_listing(&self) -> Result<(), String> {
         let expected: BTreeSet<_> = self.devices.iter().map(|device| site_name(device.site) + " online []").collect();
         for node in self.hub.iter().copied() {

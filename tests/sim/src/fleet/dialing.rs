@@ -14,7 +14,7 @@ use crate::federation::driver::Driver;
 use crate::federation::host::Address;
 use crate::world::Report;
 
-/// The time in which a hub announces a new server to its sites.
+/// The time limit for a hub to announce a new server to its sites.
 const SERVER_ANNOUNCEMENT_TIME_LIMIT: Duration = Duration::from_secs(10);
 
 /// The time limit for a site to give up on QUIC. It is long enough for two connections to time out.

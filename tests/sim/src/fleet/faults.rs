@@ -13,8 +13,8 @@ use crate::federation::SECONDS_PER_DAY;
 use crate::federation::driver::Driver;
 use crate::federation::host::Address;
 
-/// The time until the hub notices an outage. A hub lists a silent site as offline after 80 seconds, and the hub's first
-/// request to the silent site restarts that timer once.
+/// How long the hub may take to notice an outage. The hub lists a site as offline after 80 seconds of silence. The 80
+/// seconds start again once, when the hub sends its first request to the silent site.
 const OUTAGE_DETECTION_TIME: Duration = Duration::from_secs(110);
 
 /// How much of each day of a long outage is simulated. This is enough time for an election and a connection attempt.

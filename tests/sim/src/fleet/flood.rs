@@ -12,8 +12,8 @@ use crate::federation::api::Api;
 use crate::federation::driver::{Driver, STEP_MS};
 use crate::world::Report;
 
-/// The burst size in the documented quota of a site. `REQUESTS_PER_SECOND` and `BYTES_PER_REQUEST` belong to the same
-/// quota.
+/// The burst size of a site's documented request quota. `REQUESTS_PER_SECOND` and `BYTES_PER_REQUEST` are the other
+/// parameters of this quota.
 const QUOTA_BURST_REQUESTS: u32 = 250;
 const REQUESTS_PER_SECOND: u32 = 50;
 const BYTES_PER_REQUEST: usize = 32 << 10;

@@ -67,7 +67,8 @@ const NO_REQUESTS_PERIOD: Duration = Duration::from_secs(45);
 /// The time limit for reading from the sites. It is short, because a read must not wait for a site's next keepalive.
 const READ_TIME_MAX_US: u64 = 2_000_000;
 
-/// This long after connecting, a site has sent its first probe, but the hub has not responded yet.
+/// The time from connecting until a site's first probe is pending: the site has sent the probe, but the hub has not
+/// responded yet.
 const TIME_UNTIL_PROBE_PENDING: Duration = Duration::from_secs(6);
 
 /// Cuts the power of a site while its probe is pending. Checks that the hub lists the site as offline within the usual

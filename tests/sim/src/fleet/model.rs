@@ -6,8 +6,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::federation::host::Address;
 
-/// The window for detecting that two devices compete for one site name, in microseconds. They compete if the hub
-/// switches between them twice within this window. The competition must end within `NAME_CONFLICT_DURATION_US_MAX`.
+/// Two devices compete for one site name if the hub switches between them twice within this many microseconds. The
+/// competition must end within `NAME_CONFLICT_DURATION_US_MAX`.
 const NAME_CONFLICT_WINDOW_US: u64 = 10_000_000;
 const NAME_CONFLICT_DURATION_US_MAX: u64 = 30_000_000;
 
@@ -55,7 +55,7 @@ impl Address for Node {
 pub(super) enum AdmissionStatus {
     Unapproved,
     Admitted,
-    /// No request that starts after this time may succeed.
+    /// The device is revoked. No request that starts after `deadline_us` may succeed.
     Revoked {
         deadline_us: u64,
     },

@@ -133,6 +133,7 @@ impl Fleet {
 
     fn run_cloned_device(&mut self, original: &Device, episode: Episode) -> Result<(), String> {
         // The hub cannot tell the copy from the original, so the copy may take over if a fault interrupts the original.
+        // The model therefore treats the copy as admitted if the episode has a fault.
         let standing = if episode.fault.is_some() { AdmissionStatus::Admitted } else { AdmissionStatus::Unapproved };
         let copy = self.install_cloned_device(original, standing)?;
         self.run_for(CLONED_DEVICE_LIFETIME)?;

@@ -41,7 +41,7 @@ pub enum Outage {
     Uplink,
     /// The site has no power.
     Site,
-    /// The site's server that holds the connection to the hub has no power.
+    /// One server of the site has no power: the server that holds the connection to the hub.
     SiteLeader,
     /// The hub has no power.
     Hub,

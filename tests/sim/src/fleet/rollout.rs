@@ -33,7 +33,7 @@ const STAGE_WAIT: Duration = Duration::from_secs(4);
 /// The approximate number of Raft writes in a rollout without faults.
 const ROLLOUT_RAFT_WRITES: u64 = 16;
 
-/// The time limit for a rollout. It allows for twice the time that a rollout waits for a silent site.
+/// The time limit for a rollout. It allows for twice as long as a rollout waits for a silent site.
 const ROLLOUT_DURATION_MAX: Duration = Duration::from_secs(400);
 
 /// The target of a power cut.
@@ -115,7 +115,7 @@ pub fn run(seed: u64, plan: &RolloutPlan) -> Report {
     super::simulate(seed, topology, |fleet| fleet.roll_out(plan))
 }
 
-/// A scheduled step of a power cut that has been triggered: either the cut itself or the subsequent boot.
+/// A scheduled step of a triggered power cut: either the cut itself or the subsequent boot.
 enum PendingPowerEvent {
     Cut(PowerCut),
     Boot(Vec<Node>),

@@ -94,8 +94,8 @@ impl Fleet {
         self.ground.trace.note(format_args!("device {id}: {conditions:?}"));
         let servers =
             server_numbers(conditions.is_cluster).map(|number| Node::Site { site, device: id, number }).collect();
-        // A site without ACLs sends the hub's management token, to verify that this token gives the site no extra
-        // permissions.
+        // At a site without ACLs, applications send the hub's management token. This verifies that the token gives the
+        // site no extra permissions.
         let token = if conditions.has_acls { SITE_TOKEN } else { ROOT_TOKEN };
         let device = Device { id, site, servers, token, standing, is_destroyed: false, acknowledged: [].into() };
         model.devices.push(device.clone());

@@ -27,8 +27,8 @@ const WARM_UP: Duration = Duration::from_secs(1000);
 /// the two keepalive intervals.
 const MEASUREMENT_PERIOD: Duration = Duration::from_secs(3300);
 
-/// The limits on the traffic that reporting values adds, in megabytes per month. The TCP limit is higher, because a
-/// batch of values needs more and larger packets over TCP.
+/// The maximum additional traffic that value reports may cause, in megabytes per month. The TCP limit is higher,
+/// because a batch of values needs more and larger packets over TCP.
 const QUIC_MEGABYTES_MAX: f64 = 3.0;
 const TCP_MEGABYTES_MAX: f64 = 5.0;
 
@@ -85,7 +85,7 @@ impl Fleet {
         self.send_management_request("PUT fleet/rollout", rollout.to_string()).map(drop)
     }
 
-    /// Waits until each running hub server has the current values of this many nodes of a site.
+    /// Waits until each running hub server has current check values from exactly `nodes` nodes of `site`.
     fn wait_for_nodes_with_values(&mut self, site: usize, nodes: usize) -> Result<(), String> {
         let (end_us, label) = (self.ground.clock.deadline_us(TIMEOUT), format!("site=\"{}\"", site_name(site)));
         let servers: Vec<Node> =
@@ -110,8 +110,8 @@ impl Fleet {
         Ok(())
     }
 
-    /// Checks that each hub server has a value for each interval of the last `span_s` seconds, in every series of a
-    /// site.
+    /// Checks that the history of a site's values has no gaps on any hub server. Every series must have a value for
+    /// each reporting interval in the last `span_s` seconds.
     fn check_history_has_no_gaps(&mut self, site: usize, span_s: u64) -> Result<(), String> {
         for server in self.hub_servers() {
             let view = self.request(server, ROOT_TOKEN, &format!("GET sites/values/{}", site_name(site)), "")?.json();

@@ -140,7 +140,8 @@ impl World {
         self.now = end;
     }
 
-    /// Runs until `holds` is true for at least `share` of the members. Returns the elapsed time, or `None` on timeout.
+    /// Runs until `holds` is true for at least the fraction `share` of the running members. Returns the elapsed time,
+    /// or `None` on timeout.
     pub fn run_until(&mut self, share: f64, time_max: Duration, holds: impl Fn(&Gossip) -> bool) -> Option<Duration> {
         const POLL_INTERVAL: Duration = Duration::from_millis(20);
         let start = self.now;

@@ -18,7 +18,7 @@ pub struct WakeupChecker {
 pub struct BlockingQuery<'a> {
     /// The subject of the query.
     pub subject: &'a str,
-    /// The time of the response that provided the query's index.
+    /// The time of the earlier response from which the client took the index for this query.
     pub known_at: Instant,
     /// The time at which the query was sent.
     pub sent_at: Instant,
@@ -35,7 +35,7 @@ impl WakeupChecker {
     /// Checks a query that has returned.
     ///
     /// # Errors
-    /// The query returned too long after a change that should have woken the query.
+    /// The query returned too late after a relevant change.
     pub fn check_timely_wakeup(&self, query: &BlockingQuery<'_>, now: Instant) -> Result<(), String> {
         let changes = self.changes.get(query.subject).map_or(&[][..], Vec::as_slice);
         for (sent_at, acknowledged_at) in changes {

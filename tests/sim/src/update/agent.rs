@@ -113,7 +113,7 @@ impl World<'_> {
             Action::Stage(_) => {
                 Some(now + self.random_duration(self.random.pick(&[SECOND, SECOND, MINUTE, 15 * MINUTE])))
             }
-            // A request without a response ends with a timeout.
+            // The request gets no response, so the action lasts until a timeout.
             Action::Test { .. } if !self.reaches_hub(index) => Some(now + self.random_duration(10 * SECOND)),
             Action::TakeTurn | Action::EndTurn if !self.reaches_leader(index) => Some(now + 7 * SECOND),
             _ => Some(now + self.random_duration(SECOND / 2)),

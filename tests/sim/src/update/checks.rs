@@ -89,9 +89,9 @@ impl World<'_> {
         self.require(!is_overdue, "trial", index, "still runs a flawed release")
     }
 
-    /// Checks that a node is allowed to restart. Every restart counts as planned, except for an emergency restart. In
-    /// an emergency, the agent is running a release on trial, and has been unable to reach the hub for so long that the
-    /// release may be the cause.
+    /// Checks that a node is allowed to restart. A restart is either planned or an emergency. It is an emergency if the
+    /// agent runs a release on trial and has been unable to reach the hub for so long that the release may be the
+    /// cause.
     pub(super) fn check_restart(&mut self, index: usize) -> Result<(), String> {
         let (now, node) = (self.now(), &self.nodes[index]);
         let Some(agent) = self.agent(index) else { return Ok(()) };

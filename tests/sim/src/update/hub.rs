@@ -16,7 +16,7 @@ use super::{Flaw, Forgery};
 pub(super) const SITE: &str = "shop";
 pub(super) const PLATFORM: &str = "aarch64-edge";
 
-/// The number of a hostile hub's own signing key. The operator's keys are numbered from zero.
+/// The key number that identifies a hostile hub's own signing key. The operator's keys are numbered from zero.
 pub(super) const HOSTILE_HUB_KEY_NUMBER: u8 = u8::MAX;
 
 fn signing_key(number: u8) -> SigningKey {

@@ -122,8 +122,8 @@ impl World<'_> {
             self.hub.stable = self.hub.target.clone();
         }
         if flaw.is_some() && (self.hub.is_target_stable() || matches!(ending, Ending::Gate(_))) {
-            // Wait until a node reports the flaw. Also accept that all nodes report success, because a dead server or a
-            // newer package can have the effect that no node tries the release.
+            // Wait until a node reports the flaw, or until all nodes report success. All nodes may report success
+            // because a dead server or a newer package can prevent every node from trying the release.
             self.wait_for(|world| {
                 world.check_problem_reported(1).or_else(|error| world.check_all_report_success().map_err(|_| error))
             })?;

@@ -75,9 +75,9 @@ pub enum Flaw {
     ExitsAtStart,
     /// The agent hangs while it starts.
     HangsAtStart,
-    /// The agent exits after its release has passed the trial (is "proven").
+    /// The agent exits after its release has passed the trial. Such a release is called "proven".
     ExitsAfterProof,
-    /// The agent hangs after its release has passed the trial (is "proven").
+    /// The agent hangs after its release has passed the trial. Such a release is called "proven".
     HangsAfterProof,
     /// The agent exits after its release has been confirmed.
     ExitsAfterConfirmation,
@@ -133,8 +133,7 @@ pub enum Fault {
     /// A node has no power for this long.
     PowerCut(usize, Duration),
     /// A node briefly loses power while its agent is performing an action. The second field is the number of actions
-    /// that complete before the interrupted action. This count excludes waiting, testing, and taking the turn to
-    /// restart.
+    /// that complete before the interrupted action. The actions `Wait`, `Test` and `TakeTurn` are not counted.
     PowerCutInAction(usize, u64),
     /// All nodes have no power for this long.
     SitePowerCut(Duration),
@@ -166,7 +165,7 @@ pub enum Bug {
     KeyOnHub,
     /// A power cut undoes the last write of the record.
     UnsyncedRecord,
-    /// The supervisor sets no deadline for an agent to prove the release on trial.
+    /// The supervisor sets no deadline for a release to pass its trial.
     NoProofLimit,
     /// The supervisor ends a failed trial without counting the failure.
     ForgottenFailures,

@@ -41,10 +41,11 @@ pub(super) struct Node {
     pub flaw: Option<Flaw>,
     /// When `flaw` takes effect in the running agent.
     pub fails_at: Option<Instant>,
-    /// The time at which the supervisor kills the agent, unless the release on trial has passed its trial by then.
+    /// The deadline for the release on trial to pass its trial. The supervisor kills the agent if the release misses
+    /// this deadline.
     proof_deadline: Option<Instant>,
     pub is_in_planned_restart: bool,
-    /// The highest sequence number that has been confirmed on the disk, by part.
+    /// For each part of a release, the highest sequence number that the node's disk has recorded as confirmed.
     pub sequences: [u64; 2],
     /// The last revision for which the node has begun a trial, and the number of trials for that revision.
     pub trials: (RevisionId, u32),
@@ -180,7 +181,8 @@ impl World<'_> {
             record.trial = None;
         }
         self.store_record_if_changed(index, &mut record)?;
-        // If the supervisor exits too, the service manager restarts it.
+        // If the supervisor cannot continue, it exits along with the agent. The service manager then restarts the
+        // supervisor.
         self.stop_agent_unplanned(
             index,
             if may_continue { Process::Pausing(record.into()) } else { Process::Off },

@@ -8,8 +8,8 @@ use crate::outside::SimRandom;
 /// An event. Hosts are identified by index.
 #[derive(Clone, Debug)]
 pub enum Event {
-    /// Hosts reboot with new addresses. This affects either one host that has moved, or all hosts, as when the router
-    /// is replaced.
+    /// Hosts reboot with new addresses. Either a single host has moved, or all hosts get new addresses, as they would
+    /// after a router replacement.
     Moves(Vec<usize>),
     /// Hosts get new addresses while their agents run. The agents detect the change and restart.
     MovesRunning(Vec<usize>),

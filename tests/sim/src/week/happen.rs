@@ -11,7 +11,7 @@ use super::event::{ClockError, Event, PowerCut};
 use super::truth::CONVERGENCE_TIMEOUT;
 use crate::agents::scene::CLIENT_IP;
 
-/// The maximum spread of boot times after a shared power failure, in seconds.
+/// After a power failure, the affected hosts boot within this many seconds of each other.
 const BOOT_TIME_SPREAD_S_MAX: u64 = 30;
 
 /// The delay of a process restart.

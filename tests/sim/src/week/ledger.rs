@@ -91,7 +91,8 @@ impl Users {
                 return;
             }
             let key = format!("ledger/{page}");
-            // Delete only after an acknowledgment, because a write still in flight could apply after the deletion.
+            // Delete the key only if its write was acknowledged, because a write that is still in flight could be
+            // applied after the deletion.
             let is_written = self.write_or_delete(&key, Some("written")).await;
             if is_written && self.random.chance_per_mille(DELETE_PER_MILLE) {
                 self.write_or_delete(&key, None).await;

@@ -159,7 +159,8 @@ impl Week {
     fn lose_all_servers(&mut self) {
         let event = Event::DisksLost { hosts: (0..SERVERS).collect(), off: self.fate.random_duration(1, 60) };
         self.ground.trace.note(format_args!("event: {event:?}"));
-        // The new servers' terms and states are not comparable with those of the old servers.
+        // Reset the checkers, because the new servers' terms and states are not comparable with those of the old
+        // servers.
         (self.leaders, self.prefixes) = Default::default();
         self.execute_event(&event);
         self.users.clear_recorded_writes();

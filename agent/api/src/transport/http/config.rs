@@ -19,7 +19,8 @@ pub struct Config {
     pub basic_auth: Option<String>,
     /// The default datacenter for requests; empty for the agent's own.
     pub datacenter: String,
-    /// Whether reads are stale unless they request consistency.
+    /// Whether reads use the `stale` consistency mode by default. A request can override this default with
+    /// `consistent`.
     pub stale: bool,
     /// The settings for HTTPS.
     pub tls: TlsConfig,

@@ -11,7 +11,7 @@ const EVENT_BYTES_MAX: usize = 256 << 20;
 /// A stream of events.
 pub struct Events {
     body: Incoming,
-    /// The received part of the next event.
+    /// The bytes of the next event that have been received so far.
     buffer: Vec<u8>,
     /// The number of bytes at the start of `buffer` that were already searched for the end of the event.
     searched: usize,

@@ -38,8 +38,8 @@ const RESPONSE_BYTES_MAX: usize = 512 << 20;
 /// The timeout for connecting, including the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long a blocking query may exceed its wait time before the connection is considered dead. Covers the agent's
-/// jitter of up to 37.5 seconds, and a leader election.
+/// How long a blocking query may exceed its wait time before the connection is considered dead. The period allows for a
+/// leader election, and for up to 37.5 seconds of jitter that the agent adds to the wait time.
 const BLOCKING_QUERY_GRACE_PERIOD: Duration = Duration::from_secs(90);
 
 type RequestBody = UnsyncBoxBody<Bytes, io::Error>;
@@ -265,8 +265,8 @@ async fn dial_tcp(address: &str) -> Result<Box<dyn Stream>, String> {
     let addresses = addresses.map_err(|_| format!("tcp: lookup {}: no such host", host_of(address)))?;
     let stream = TcpStream::connect(&addresses[..]).await;
     let stream = stream.map_err(|error| format!("tcp {address}: connect: {}", go::io_error(&error)))?;
-    // Send small writes immediately, because an upgraded connection may carry keystrokes. Ignore a failure to set the
-    // option, because it only delays the keystrokes.
+    // Send small writes immediately, because an upgraded connection may carry keystrokes. Ignore a failure to set
+    // `TCP_NODELAY`, because the only consequence is that keystrokes are delayed.
     let _ = stream.set_nodelay(true);
     Ok(Box::new(stream))
 }

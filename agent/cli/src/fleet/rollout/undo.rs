@@ -14,8 +14,8 @@ use crate::fleet::site::request_json;
 
 pub(super) fn undo(run: &mut Invocation) -> Result<(), Failure> {
     run.reject_positional_args()?;
-    // The status before the undo is used only to improve the message, so a failure to read the status must not prevent
-    // the undo.
+    // Read the status before the undo. This status is used only to improve the message, so a failure to read it must
+    // not prevent the undo.
     let before = fetch_rollout_status(run).ok().and_then(|status| status.rollout);
     let call = Call::new("PUT", format!("{ROLLOUT_PATH}/undo"));
     let status: DeliveryStatus = request_json(run, "undoing the rollout", call)?;
@@ -64,8 +64,8 @@ fn describe_side_effects(rollout: &RolloutDetails) -> Vec<String> {
     effects
 }
 
-/// Returns a warning if the rollout was complete and delivered a new release, because nodes keep running that release
-/// after the undo. Returns `None` if the token is not authorized to read the revisions.
+/// Returns a warning if the rollout was complete and had delivered a new release, because nodes keep running that
+/// release after the undo. Returns `None` if the token is not authorized to read the revisions.
 fn warning_about_retained_release(
     run: &Invocation,
     RolloutDetails { from, to, phase, .. }: &RolloutDetails,

@@ -61,7 +61,7 @@ pub(super) fn watch_until_end(run: &mut Invocation, mut status: DeliveryStatus) 
         };
         let has_ended = !matches!(rollout.phase, Phase::Running | Phase::Paused);
         let text = match !rollout.stages.is_empty() && (screen.is_terminal || has_ended) {
-            // Split the headline. Line wrapping is off, so a terminal would truncate a long line.
+            // Break the headline into shorter lines. Line wrapping is off, so a terminal would truncate a long line.
             true => format!(
                 "{}\n{}",
                 display::format_stage_table(rollout).trim_end(),

@@ -1,7 +1,8 @@
 //! Sends a device's application for admission to one server, and verifies the hub's decision.
 //!
-//! The server is not authenticated when the application is sent, so the application contains no secret. The hub's
-//! signature covers the server's certificate, and so authenticates the connection on which the response arrives.
+//! The device has not yet authenticated the server when it sends the application, so the application contains no
+//! secret. The hub's signature covers the server's certificate. That signature therefore authenticates the connection
+//! on which the response arrives.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -144,8 +145,8 @@ impl ServerConnection {
         self.apply_for_admission_with_key(env, applicant, CertificateKeyPair::generate().map_err(not_relayed)?).await
     }
 
-    /// Applies for a certificate for `key`. If the site has already recorded that key for the node, the node's record
-    /// stays unchanged.
+    /// Requests a certificate for `key` by sending an application for admission. If the site has already recorded that
+    /// key for the node, the node's record stays unchanged.
     pub async fn apply_for_admission_with_key(
         self,
         env: &Env,
@@ -260,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hub_signature_is_accepted_only_from_a_server_of_the_hub() {
+    fn a_hub_signature_is_accepted_only_from_a_server_in_the_hub_datacenter() {
         let [ours, other] = ["ours", "other"].map(|name| create_ca(name, &[], VALIDITY).unwrap());
         let pinned = PinnedCa::new(&CertificateDer::from_pem_slice(ours.certificate.as_bytes()).unwrap());
         let (key, trust) = (CertificateKeyPair::generate().unwrap(), HubTrust::Pinned(&pinned));

@@ -136,7 +136,7 @@ async fn a_request_that_is_too_large_is_not_sent() {
 }
 
 #[tokio::test]
-async fn a_request_fails_immediately_if_the_connection_is_refused_and_the_pool_backs_off() {
+async fn the_pool_fails_a_request_and_backs_off_if_the_connection_is_refused() {
     // A port that the OS never assigns.
     let closed = "127.0.0.1:1".parse().unwrap();
     let pool = client_pool();

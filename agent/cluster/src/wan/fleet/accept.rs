@@ -30,8 +30,8 @@ use crate::wan::trust::verify_against_pinned_ca;
 const HELLO_BYTES_MAX: usize = 4 << 10;
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The timeout for the hub's decision to accept or reject a connection. The timeout covers a wait for a leader, a Raft
-/// write, and a liveness check of the site's older connection.
+/// The timeout for the hub's decision to accept or reject a connection. It leaves time to wait for a leader, to write
+/// to Raft, and to check whether the site's older connection is still alive.
 pub(super) const DECISION_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How long a rejected site has to read the reason.
@@ -108,7 +108,8 @@ async fn admit(
     if !is_valid_name(name) || !hello.server.is_valid() {
         return Err(Rejection::Malformed.into());
     }
-    // Fail at once, because waiting for a leader would only keep the site from trying another server.
+    // If this server is isolated, fail at once. Waiting for a leader would only keep the site from trying another
+    // server.
     if fleet.is_isolated() {
         return Err(ServerError::Read(ReadError::NoLeader).into());
     }
@@ -166,9 +167,9 @@ fn build_welcome(fleet: &Fleet, site: &AcceptedSite) -> Welcome {
 }
 
 impl Fleet {
-    /// Returns the CA that authenticates the connection as the site named in `hello`. Tries the site's registered CA
-    /// first, and then the CA that the device presents. If the hub knows the device by an earlier CA, and that earlier
-    /// CA has cross-signed the presented CA, returns the earlier CA.
+    /// Returns the CA that authenticates the connection's remote end as `hello.site`. Tries the site's registered CA
+    /// first, and then the CA that the device presents. If the presented CA is cross-signed by an earlier CA that the
+    /// hub knows for this device, returns that earlier CA.
     fn authenticate(&self, uplink: &Uplink, hello: &Hello) -> Option<PinnedCa> {
         let registered = self.site(&hello.site).and_then(|site| site.device.clone());
         let presented = uplink.chain.iter().find(|certificate| Digest::of(certificate) == hello.ca);
@@ -237,8 +238,8 @@ impl AcceptedSite {
     }
 }
 
-/// Keeps a device's connection open while the device waits for approval. This is cheaper for the device than retrying,
-/// and lets it react to the decision at once.
+/// Keeps a device's connection open while the device waits for approval. An open connection costs the device less than
+/// repeated attempts, and lets the device react to the decision at once.
 async fn keep_open_while_awaiting_approval(fleet: &Fleet, name: &str, ca: &PinnedCa, uplink: &Uplink) {
     let device = (name.to_owned(), ca.fingerprint());
     tracing::warn!(

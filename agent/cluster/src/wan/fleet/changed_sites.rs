@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn removing_a_site_or_changing_the_rollout_targets_causes_a_full_scan() {
+    fn all_sites_are_scanned_after_a_site_is_removed_or_the_rollout_targets_are_changed() {
         let (mut state, mut changed) = state_and_tracker_after_first_pass(Arc::default());
         commit(&mut state, DocumentOp::Delete { collection: Collection::Site, id: "site/a".to_owned(), cas: None });
         assert_eq!(start_pass_and_list_sites(&mut changed, &state), "*");

@@ -68,7 +68,7 @@ enum AdmitError {
 /// response has no trailer, which is the case if the remote server runs version 0.7.
 async fn exchange<T: DeserializeOwned>(mut stream: Box<dyn Stream>, request: &[u8]) -> io::Result<Option<T>> {
     write(&mut stream, &SiteRequest::Ping, request).await?;
-    // The response to a ping is encoded as zero bytes, so the whole message is the trailer.
+    // A ping's own response is empty on the wire, so the whole message is the trailer.
     trailer::decode(&read_up_to(&mut stream, RESPONSE_BYTES_MAX).await?).map_err(io::Error::other)
 }
 
@@ -214,8 +214,9 @@ impl Fleet {
     async fn revoke_client(&self, node: &str, revocation: Revocation) -> Result<(), ServerError> {
         self.server().update_documents(self.deps.store.read(|state| expel_node(state, node, false))).await?;
         if revocation == Revocation::Replaced {
-            // Delete the node's tokens here, because the new device must not share the old device's tokens. This cannot
-            // be left to the leader: the node is readmitted at once, so the leader may not notice the revocation.
+            // Delete the node's tokens here, because the replacement device must not share the old device's tokens. The
+            // leader cannot be relied on to delete them: the node is readmitted at once, so the leader may not notice
+            // the revocation.
             let ops = self.deps.store.read(|state| [node_token::delete_ops(state, node), readmit_node(state, node)]);
             self.server().update_documents(ops.concat()).await?;
         }

@@ -237,7 +237,8 @@ impl Connections {
         self.signal_site_change(&name);
     }
 
-    /// Subscribes to this server's connections, starting with all that are open.
+    /// Subscribes to changes of this server's connections. The subscription starts with an entry for each connection
+    /// that is already open.
     pub fn subscribe(&self) -> Arc<Subscription> {
         let subscription = Arc::<Subscription>::default();
         let mut table = self.table.lock();

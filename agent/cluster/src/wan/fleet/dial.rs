@@ -58,7 +58,7 @@ pub(super) struct HubConnectionAttempts {
 pub(super) struct ReachedHub {
     /// The address at which the site reached the hub.
     pub address: SocketAddr,
-    /// The number of servers that the hub announced last.
+    /// The number of servers in the hub's latest announcement.
     pub servers: usize,
 }
 
@@ -188,7 +188,7 @@ impl HubConnection {
         }
     }
 
-    /// Resolves after `join -wan`, or when a new invitation has been stored.
+    /// Waits until an operator runs `join -wan`, or until a new invitation has been stored.
     async fn wait_for_operator_action(&self, before: &Hub) {
         let fleet = &self.fleet;
         let mut changed = fleet.deps.store.watch(&[Topic::documents(Collection::Site)]);
@@ -383,10 +383,11 @@ impl HubConnection {
         Ok(replacement)
     }
 
-    /// Closes a silent connection before its idle timeout. The connection is closed without a replacement in two cases:
-    /// a firewall may have cut it, or it uses TCP, which does not survive an address change. In all other cases the
-    /// site first connects to another hub server, and this method returns the new connection. If no other server
-    /// responds, the silent connection stays open until the idle timeout, which saves a handshake after a short outage.
+    /// Closes a connection that has gone silent, without waiting for its idle timeout. This method opens no replacement
+    /// if a firewall may have cut the connection, or if the connection uses TCP, which does not survive an address
+    /// change. Otherwise this method first connects to another hub server, and returns the new connection. If no other
+    /// server responds, the silent connection stays open until the idle timeout, which saves a handshake after a short
+    /// outage.
     ///
     /// `announces_servers` is false for a hub with `wan.addresses`. Such a hub does not announce its new servers, so
     /// the site always assumes that another server may exist.

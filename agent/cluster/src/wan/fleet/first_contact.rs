@@ -1,8 +1,8 @@
 //! Redeems a site invitation before the site's server has started, for `lictor init`.
 //!
-//! The hub records the site's CA, and recognizes the site by that CA from then on. The invitation's secret is therefore
-//! never needed in the site's configuration or Raft log. This matters because the secret could not be erased from the
-//! log.
+//! The hub records the site's CA, and recognizes the site by that CA from then on. The invitation's secret therefore
+//! never has to be stored in the site's configuration or Raft log. A secret that was written to the Raft log could not
+//! be erased.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -148,8 +148,8 @@ impl FirstContactAttempts<'_> {
                     Ok(Err(_)) => format!("{address} did not respond in time"),
                     Err(stalled) => format!("{address}: {stalled}"),
                 });
-                // Try the other transport only after a stall. Some firewalls let only the first packets of a QUIC
-                // connection pass.
+                // Try the other transport only if this connection stalled. A stall can be caused by a firewall that
+                // lets only the first packets of a QUIC connection pass.
                 if !is_stalled {
                     break;
                 }
@@ -165,8 +165,8 @@ impl FirstContactAttempts<'_> {
         let dialed = self.dialer.dial_hub(address, &options).await;
         let uplink = dialed.map_err(|error| self.causes.push(error.to_string())).ok()?;
         let Invitation { authority, datacenter: hub, .. } = self.invitation;
-        // Ignore the certificate's validity period, because a new site has no previously recorded time to compare with
-        // that period.
+        // Do not check the validity period of the hub's certificate. That check uses a previously recorded time, which
+        // a new site does not have.
         let verified = match uplink.chain.iter().find(|ca| Digest::of(ca) == *authority) {
             Some(ca) => verify_against_pinned_ca(ca, &uplink.chain, hub, self.site.identity).map(drop),
             None => Err("its certificate is not signed by the CA in the invitation".to_owned()),

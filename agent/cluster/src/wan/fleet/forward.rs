@@ -61,8 +61,8 @@ pub async fn write_reply(stream: &mut Box<dyn Stream>, reply: Result<(), Refusal
 ///
 /// # Errors
 /// Returns the refusal in the reply, or `Refusal::Unavailable` if the reply has extra bytes. Returns
-/// [`Refusal::NoResponse`] if no reply can be read or decoded. Version 0.7 does not know the request, and closes the
-/// stream without a reply.
+/// [`Refusal::NoResponse`] if no reply can be read or decoded. That happens, for example, with version 0.7, which does
+/// not know the request and closes the stream without a reply.
 pub async fn read_reply(stream: &mut Box<dyn Stream>) -> Result<(), Refusal> {
     let message = read_up_to(stream, REPLY_BYTES_MAX).await.map_err(|_| Refusal::NoResponse)?;
     let (reply, rest) = split_message::<Result<(), Refusal>>(&message).map_err(|_| Refusal::NoResponse)?;

@@ -62,9 +62,9 @@ impl ReportedFailures {
     }
 }
 
-/// The sites whose late failure has already been recorded for one rollout. A late failure occurs after the rollout is
-/// complete. The history cannot replace this set, because the history has a size limit and may have dropped those
-/// events.
+/// The sites for which a late failure of one rollout has already been recorded. A failure is late if it occurs after
+/// the rollout is complete. This set cannot be derived from the history, because the history has a size limit and may
+/// have dropped those events.
 #[derive(Default)]
 struct RecordedLateFailures {
     rollout: u64,

@@ -151,7 +151,8 @@ impl Fleet {
         Ok(())
     }
 
-    /// Changes the record of a hub that this site has not left. Returns whether anything was written.
+    /// Applies `change` to the record of the hub `name`, unless this site has left that hub. Returns whether anything
+    /// was written.
     async fn update_hub_record(&self, name: &str, change: impl FnOnce(&mut Hub)) -> io::Result<bool> {
         let change_unless_left = |hub: &mut Hub| {
             if hub.stage != Stage::Left {
@@ -173,6 +174,6 @@ pub(super) async fn send_update(uplink: &Uplink, update: HubUpdate) -> io::Resul
         write(&mut stream, &SiteRequest::Ping, &update).await?;
         read_up_to(&mut stream, RECEIPT_BYTES_MAX).await
     };
-    // The response to a ping is encoded as zero bytes, so the whole message is the trailer.
+    // A ping's own response is empty on the wire, so the whole message is the trailer.
     trailer::decode(&with_transfer_timeout(update.len(), exchange).await?).map_err(io::Error::other)
 }

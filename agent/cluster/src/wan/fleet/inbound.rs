@@ -1,8 +1,8 @@
 //! Serves the requests that arrive on a site connection.
 //!
-//! A request carries its caller's permissions. The connection restricts them further: by the site policies at a hub, or
-//! by `wan.hub_policy` at a site. The ordinary handlers then run with a temporary token that has only the permissions
-//! allowed by both the caller and the connection.
+//! A request carries its caller's permissions. The server restricts those permissions further, depending on the
+//! connection: a hub applies the site policies, and a site applies `wan.hub_policy`. The ordinary handlers then run
+//! with a temporary token that has only the permissions allowed by both the caller and the connection.
 
 mod tunnels;
 
@@ -79,8 +79,8 @@ enum ServeError {
     Io(#[from] io::Error),
 }
 
-/// The permits that a call to another site holds: one from the limit of its source, and one from the limit of its
-/// destination.
+/// The two permits that a call holds while it is forwarded to another site. One counts against the limit of the call's
+/// source, and the other against the limit of the call's destination.
 type ForwardingSlots<'a> = (SemaphorePermit<'a>, OwnedSemaphorePermit);
 
 /// The requests that every site keeps open for as long as it is connected.
@@ -210,7 +210,8 @@ impl Connection {
         }
     }
 
-    /// Reads a request and serves it. A [`LongLivedRequest`] request is returned to the caller instead.
+    /// Reads a request and serves it. If the request is a [`LongLivedRequest`], returns it to the caller instead of
+    /// serving it.
     async fn serve_request(
         &self,
         mut stream: Box<dyn Stream>,
@@ -263,8 +264,8 @@ impl Connection {
         Ok(None)
     }
 
-    /// Serves a ping that carries a client agent's join request or the hub's revocations. Returns the trailer for the
-    /// response, or `None` for any other ping.
+    /// Serves a ping that carries a client agent's join request or the hub's revocations, and returns the trailer for
+    /// the response. Returns `None` if the ping carries neither.
     async fn serve_client_ping(&self, trailer: &[u8]) -> Option<Vec<u8>> {
         Some(match &self.remote {
             RemoteEnd::Hub(_) => encode(&self.fleet.store_client_revocations(decode(trailer).ok()??).await),

@@ -21,19 +21,18 @@ pub(super) const MOVE_TO_TCP_REASON: &str = "the site reconnects over TCP, which
 /// The delay before the first probe. A new connection's initial traffic normally ends within this time.
 const FIRST_PROBE_DELAY: Duration = Duration::from_secs(3);
 
-/// The time between the expected reply to a probe and the next keepalive.
+/// The time from the moment when the reply to a probe is due until the next keepalive is sent.
 const REPLY_TO_KEEP_ALIVE_MARGIN: Duration = Duration::from_secs(1);
 
 /// The time allowed for sending a probe and receiving its acknowledgment, in addition to one round trip.
 const PROBE_SEND_ALLOWANCE: Duration = Duration::from_secs(1);
 
-/// Shortly before the reply to a probe is due, the site checks that the connection has stayed silent. This is the time
-/// between that check and the expected reply.
+/// How long before a probe's reply is due the site checks that the connection has stayed silent.
 const SILENCE_CHECK_TO_REPLY_MARGIN: Duration = Duration::from_millis(250);
 
-/// How far past its expected time a reply may arrive and still count as on time. The value is below
-/// [`REPLY_TO_KEEP_ALIVE_MARGIN`], so a reply that needs the next keepalive to get through counts as late, even if the
-/// round-trip estimate is too high.
+/// How long after its due time a probe's reply may arrive and still count as on time. Some replies get through only
+/// after the next keepalive. The value is below [`REPLY_TO_KEEP_ALIVE_MARGIN`], so such a reply counts as late even if
+/// the round-trip estimate is too high.
 const REPLY_TOLERANCE: Duration = Duration::from_millis(500);
 
 /// How long the site waits for a late reply after sending a keepalive. A longer delay indicates an outage.
@@ -126,7 +125,7 @@ async fn probe(uplink: &Uplink, interval: Duration) -> io::Result<ProbeResult> {
             (timeout(LATE_REPLY_TIMEOUT, reading).await??, ProbeResult::Late)
         }
     };
-    // The response to a ping is encoded as zero bytes, so the whole message is the trailer.
+    // A ping's own response is empty on the wire, so the whole message is the trailer.
     Ok(match trailer::decode(&reply).map_err(io::Error::other)? {
         None => ProbeResult::Unsupported,
         Some(ProbeReply {}) if was_silent => result,

@@ -118,7 +118,7 @@ pub struct FleetSettings {
     pub extra_tcp_port: Option<u16>,
     /// On a hub: the CA that sites should trust in addition to the current CA.
     pub next_ca: Option<PinnedCa>,
-    /// On a hub: where the values of sites are forwarded.
+    /// On a hub: the remote write endpoint to which the hub forwards the values that its sites send.
     pub remote_write: Option<RemoteWriteSettings>,
 }
 
@@ -155,7 +155,7 @@ pub struct FleetDeps {
     pub metrics: Arc<Metrics>,
     /// The ACL resolver, which resolves the tokens of local clients and creates temporary tokens for remote clients.
     pub access: Arc<AccessControl>,
-    /// The downloads of releases.
+    /// The store for downloaded release files.
     pub release_files: FileStore,
 }
 

@@ -34,7 +34,7 @@ use crate::wan::exchange::{read_up_to, split_message, write};
 const RECONNECT_GRACE: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The timeout for a response, which is longer than any blocking query.
+/// The timeout for a response. The timeout is longer than any blocking query.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(12 * 60);
 
 const TUNNEL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -144,8 +144,8 @@ impl Destination<'_> {
             let is_relayed = hop != self.datacenter;
             match self.fleet.send(hop, &call, body, limit).await {
                 Ok(Reply::Http(response)) if response.status == UNKNOWN_DATACENTER_STATUS => {}
-                // The hub could not reach the destination site. Report it as unreachable, so that a cached response can
-                // be used.
+                // The hub could not reach the destination site. Report that site as unreachable, so that a cached
+                // response can be used.
                 Ok(Reply::Http(response))
                     if response.status == StatusCode::BAD_GATEWAY && is_relayed && is_read(&call) =>
                 {
@@ -183,8 +183,8 @@ impl Fleet {
         self.wait_for_routes(hop, wait).await
     }
 
-    /// Admits a tunnel on a route, or fails if the route is at its tunnel limit. Failing before the tunnel request is
-    /// sent keeps that request from delaying other requests.
+    /// Admits a tunnel on a route, or fails if the route is at its tunnel limit. The check happens before the tunnel
+    /// request is sent, so that an excess tunnel request does not delay other requests.
     fn admit_outbound_tunnel(&self, hop: &str, route: &Route) -> Result<Window, TooManyTunnels> {
         let tunnels_max = if self.site(hop).is_some() { TUNNELS_FROM_HUB_MAX } else { TUNNELS_FROM_SITE_MAX };
         route.tunnels.admit(tunnels_max, &self.tunnel_windows)

@@ -32,12 +32,12 @@ pub(super) const FORWARDED_REQUESTS_PER_DESTINATION_MAX: usize = 512;
 const SITE_BUFFERED_BYTES_MAX: usize = 4 << 20;
 const ALL_SITES_BUFFERED_BYTES_MAX: usize = 128 << 20;
 
-/// The maximum size of a message that is exempt from the buffer allowances, in bytes. Small messages therefore pass
-/// even if other sites have used up the shared allowance.
+/// The size in bytes up to which a message is exempt from the buffer allowances. Because of this exemption, small
+/// messages pass even if other sites have used up the shared allowance.
 const UNCOUNTED_MESSAGE_BYTES_MAX: usize = 8 << 10;
 
-/// The minimum transfer rate, in bytes per second. A transfer gets [`TRANSFER_BASE_TIMEOUT`] plus the time that it
-/// would take at this rate.
+/// The minimum transfer rate, in bytes per second. A transfer's timeout is [`TRANSFER_BASE_TIMEOUT`] plus the time that
+/// the transfer would take at this rate.
 const TRANSFER_BYTES_PER_SECOND_MIN: u64 = 2 << 10;
 const TRANSFER_BASE_TIMEOUT: Duration = Duration::from_secs(30);
 

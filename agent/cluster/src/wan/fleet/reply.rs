@@ -28,8 +28,8 @@ pub(super) const UNKNOWN_DATACENTER_STATUS: StatusCode = StatusCode::MISDIRECTED
 /// The maximum size of a response body, in bytes.
 pub(super) const BODY_BYTES_MAX: usize = 16 << 20;
 
-/// The maximum size of a site's response, in bytes, if the hub forwards the response or might parse it. Only responses
-/// to the hub's own KV reads are exempt; they are limited by `BODY_BYTES_MAX`.
+/// The maximum size, in bytes, of a site's response that the hub forwards or might parse. Only responses to the hub's
+/// own KV reads are exempt from this limit; their limit is `BODY_BYTES_MAX`.
 const SITE_RESPONSE_BYTES_MAX: usize = 2 << 20;
 
 /// The maximum size of a streamed site log, in bytes. Size and duration are limited because a client that is left

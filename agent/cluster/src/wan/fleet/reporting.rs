@@ -33,8 +33,8 @@ use crate::wan::exchange::{read_up_to, split_message, write};
 /// How long the leader keeps a node's status request open. The node then sends its status again.
 const NODE_STATUS_LONG_POLL_TIME: Duration = Duration::from_secs(600);
 
-/// The time during which changes are collected into one report. The delay also bounds the CPU time that a busy catalog
-/// costs.
+/// The time during which changes are collected into one report. The delay also bounds the CPU time spent on reports
+/// when the catalog changes often.
 const BATCH_DELAY: Duration = Duration::from_millis(200);
 
 /// How often the report is rebuilt while the status of a node is overdue.
@@ -61,7 +61,8 @@ impl ReceivedStatuses {
     }
 }
 
-/// A guard that records the end of a node's request when dropped, even if the node disconnects.
+/// A guard that records the end of a node's status request when the guard is dropped. The end is therefore recorded
+/// even if the node disconnects.
 struct NodeStatusRequestGuard<'a> {
     fleet: &'a Fleet,
     node: &'a str,

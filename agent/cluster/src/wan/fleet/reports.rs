@@ -44,11 +44,10 @@ const SHARED_REPORT_BYTES_MAX: usize = 8 * REPORT_BYTES_MAX;
 
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The minimum time between two of the leader's passes over the changed reports.
+/// The minimum interval at which the leader scans the changed reports.
 const SAVE_DELAY: Duration = Duration::from_secs(15);
 
-/// The time at which each site's changed report must be written to Raft. The map contains only reports that are not due
-/// yet.
+/// Maps each site to the time at which its changed report must be written to Raft. The map contains only future writes.
 type DueTimes = BTreeMap<String, UnixMs>;
 
 /// Why a site did not send its report on request.
@@ -423,8 +422,8 @@ impl Fleet {
         }
     }
 
-    /// Prepares for a shutdown: adds each connection's remaining traffic to its site's total. If this server is the
-    /// leader, then writes every changed report to Raft at once.
+    /// Prepares for a shutdown by adding each connection's uncounted traffic to its site's total. The leader also
+    /// writes every changed report to Raft immediately.
     pub async fn save_reports(&self) {
         self.connections.all_local_routes().iter().for_each(|(name, route)| self.count_traffic(name, &route.uplink));
         if !self.deps.consensus.leadership().is_self {
@@ -439,8 +438,8 @@ impl Fleet {
     }
 
     fn evict_reports(&self, visit: &SitesToVisit) {
-        // A pass over selected sites skips the scan if each of those sites still has a current report, because there is
-        // then no report to evict.
+        // When only selected sites are visited, scan the tables only if one of those sites has no current report.
+        // Otherwise there is no report to evict.
         let is_needed = match visit {
             SitesToVisit::All => true,
             SitesToVisit::Only(names) => names.iter().any(|name| self.report(name).is_none()),

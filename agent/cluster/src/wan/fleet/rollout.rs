@@ -20,9 +20,8 @@ use super::Fleet;
 /// batches.
 const STEP_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The interval per site between two rollout steps that write nothing. The actual interval is this value times the
-/// number of sites, but at least `STEP_INTERVAL`. The CPU share of those steps therefore stays constant in a large
-/// fleet.
+/// Scales the interval between two rollout steps that write nothing. The interval is this value times the number of
+/// sites, but at least `STEP_INTERVAL`. The CPU share of those steps therefore stays constant in a large fleet.
 const STEP_INTERVAL_PER_SITE: Duration = Duration::from_micros(40);
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);

@@ -52,7 +52,8 @@ impl Fleet {
         }
     }
 
-    /// Closes a site's connection once the site's built-in CA differs from `presented`. Returns the reason.
+    /// Runs at a site. Closes the connection once the site's built-in CA differs from `presented`, and returns the
+    /// reason for closing it.
     pub(super) async fn close_after_own_rotation(&self, links: &Links, presented: Digest, uplink: &Uplink) -> String {
         let reason = "the site has a new CA, and connects again to present it";
         let mut endpoint = self.endpoint.subscribe();

@@ -28,11 +28,11 @@ use crate::wan::links::ServerName;
 /// The time limit for a connected site to respond to a ping.
 const PING_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The time limit for having another server of this datacenter ping a site.
+/// The time limit for a request that asks another server of this datacenter to ping a site.
 const CHALLENGE_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// The time limit for having another server close a site's former connection. The limit is needed because that server
-/// may have failed.
+/// The time limit for a request that asks another server to close a site's former connection. The limit is needed
+/// because that server may have failed.
 const CLOSE_FORMER_CONNECTION_TIMEOUT: Duration = Duration::from_millis(500);
 
 const MESSAGE_BYTES_MAX: usize = 4 << 10;

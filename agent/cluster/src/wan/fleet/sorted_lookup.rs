@@ -29,7 +29,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn looking_up_a_missing_name_does_not_skip_later_entries() {
+    fn later_entries_are_still_found_after_a_lookup_of_a_missing_name() {
         let mut lookup = SortedLookup::new([("b", 1), ("c", 2), ("shop", 3), ("shop-1", 4), ("x", 5)].into_iter());
         let found = ["a", "b", "d", "shop-1", "w", "x", "z"].map(|name| lookup.advance_to(name));
         assert_eq!(found, [None, Some(1), None, Some(4), None, Some(5), None]);

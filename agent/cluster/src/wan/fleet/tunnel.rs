@@ -37,8 +37,8 @@ const HEADER_BYTES: usize = size_of::<u16>();
 /// The size of the copy buffers, and of the largest frame that this version sends.
 const CHUNK_BYTES: usize = 8 << 10;
 
-/// The trailer that negotiates frames. A tunnel request includes it to offer frames, and the reply includes it to
-/// accept them.
+/// The trailer that negotiates the use of frames. A tunnel request includes this trailer to offer framing, and the
+/// reply includes this trailer to accept the offer.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct FramingTrailer {

@@ -25,7 +25,7 @@ pub(super) const WINDOW_MAX: u32 = 256 << 10;
 const GROWTH_PER_QUOTA_MAX: u32 = 8 << 20;
 const GROWTH_PER_SERVER_MAX: u32 = 256 << 20;
 
-/// A window grows by a step only if the remaining budget could cover this many steps of that size.
+/// A window grows only if the remaining budget is at least this many times the size of the increase.
 const GROWTH_STEPS_IN_RESERVE: u32 = 32;
 
 /// A window doubles if the reader consumes all of it within this time.

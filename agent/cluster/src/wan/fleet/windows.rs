@@ -29,7 +29,7 @@ const TRANSITION_CHECK_DELAY_MS: u64 = 1000;
 pub(super) struct MaintenanceWindows {
     /// The calendar, with the index of the document that it was parsed from.
     calendar: Mutex<(Index, Arc<Calendar>)>,
-    /// The rules for restarts, with the index of the targets that they were loaded for.
+    /// The cached restart rules, with the index that the sites' target revisions had when the rules were loaded.
     restart_rules: Mutex<(Index, Arc<RestartRules>)>,
     /// Signals that a window has opened or closed.
     pub transitions: watch::Sender<()>,
@@ -62,7 +62,8 @@ impl Fleet {
         !self.calendar().is_empty()
     }
 
-    /// Returns the window that decides when a site may be changed, or `None` if no window selects the site.
+    /// Returns the maintenance window that controls when a site may be changed, or `None` if no window applies to the
+    /// site.
     pub(super) fn window_status(&self, name: &str, site: &Site) -> Option<WindowStatus> {
         self.calendar().status(name, &site.labels, self.env.clock.wall_ms())
     }

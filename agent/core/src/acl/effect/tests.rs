@@ -83,7 +83,7 @@ fn a_command_requires_write_access_to_the_owner_of_the_changed_record() {
 }
 
 #[test]
-fn deleting_a_kv_tree_requires_write_access_to_every_key_in_it() {
+fn a_kv_tree_deletion_requires_write_access_to_every_key_in_the_tree() {
     let rules = [Rule::all(Kind::Key, Grant::Write), Rule::exact(Kind::Key, "a/b", Grant::Read)];
     let rights = Permissions::new(rules, ByDefault::Deny);
     let delete = |prefix: &str| Command::Kv(KvOp::DeleteTree { prefix: prefix.into() });
@@ -239,8 +239,9 @@ fn sample_catalog() -> State {
     state
 }
 
-/// Returns an agent's view with the services and checks of `n1`. The view also contains a sidecar for `web-1`, and the
-/// instance `cache-1`. The sidecar of `cache-1` has a different service, `db`, as its destination.
+/// Returns an agent's view with the services and checks of `n1`. The view also contains the instance `cache-1` and two
+/// sidecars, one for `web-1` and one for `cache-1`. The destination of the `cache-1` sidecar is a different service,
+/// `db`.
 fn local_view() -> LocalView {
     let mut view = LocalView::default();
     let services = [test_service("web-1", "web"), test_service("db-1", "db"), test_service("cache-1", "cache")];

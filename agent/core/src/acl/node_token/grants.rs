@@ -10,7 +10,7 @@ use crate::fleet::{Labels, selects};
 use crate::state::State;
 use crate::state::plugin::KEY_PREFIX as PLUGIN_KEY_PREFIX;
 
-/// The maximum number of policy tokens for one node. Each such token is for one of the hub's policies.
+/// The maximum number of policy tokens for one node. A policy token is linked to one of the hub's policies.
 pub const POLICY_TOKENS_MAX: usize = 16;
 
 /// The size limit for the rules of one token, so that all tokens of a node fit in one command.
@@ -94,8 +94,8 @@ impl HubGrants {
             tokens.insert(Purpose::Hub, rules);
         }
         tokens.extend(self.policies.get(&needs.dns_policy).map(|rules| (Purpose::Dns, rules.clone())));
-        // Add the agent token whenever the node gets any other token. The agent token stores the node's request, and
-        // the other tokens are derived from that request.
+        // Add the agent token whenever the node gets any other token. The agent token stores the node's request for
+        // tokens, and the other tokens are derived from that request.
         if needs.agent_token || !tokens.is_empty() {
             tokens.insert(Purpose::Agent, agent_rules(&needs.node));
         }
@@ -123,7 +123,7 @@ fn agent_rules(node: &str) -> Vec<Rule> {
 fn dns_rules(mut rules: Vec<Rule>) -> Vec<Rule> {
     rules.retain(|rule| matches!(rule.kind, Kind::Node | Kind::Service | Kind::Query));
     rules.iter_mut().filter(|rule| rule.grant != Grant::Deny).for_each(|rule| rule.grant = Grant::Read);
-    // If the rules do not all fit, grant nothing, because truncating them could drop a deny rule.
+    // If the rules exceed the size limit, grant nothing, because truncating the list could drop a deny rule.
     if count_rules_within_size_limit(&rules) < rules.len() { Vec::new() } else { rules }
 }
 

@@ -137,7 +137,7 @@ impl NodeTokenMetadata {
 /// Returns the node name from a verified certificate. The certificate's holder may obtain that node's tokens.
 ///
 /// Returns `None` for a certificate from `auto_encrypt`. Such a certificate was issued in exchange for an ACL token, so
-/// it must not outlive that token or grant more permissions than that token.
+/// it must not give access for a longer time, or with more permissions, than that ACL token does.
 pub fn certified_node<'a>(who: &'a Principal, certificate_names: &[String]) -> Option<&'a str> {
     let (Principal::Client { node, .. } | Principal::Server { node, .. }) = who else { return None };
     node.as_deref().filter(|_| !certificate_names.iter().any(|name| name == AUTO_ENCRYPT_URI))
@@ -200,13 +200,13 @@ fn delete_op(token: Record) -> DocumentOp {
     DocumentOp::Delete { collection: Collection::AclToken, id: token.id, cas: None }
 }
 
-/// Deletes the tokens of one node, in at most [`POLICY_TOKENS_MAX`] + 3 operations.
+/// Returns the operations that delete the tokens of one node. There are at most [`POLICY_TOKENS_MAX`] + 3 operations.
 pub fn delete_ops(state: &State, node: &str) -> Vec<DocumentOp> {
     stored_tokens(state, node).into_iter().map(|(token, _)| delete_op(token)).collect()
 }
 
-/// Deletes the tokens of all nodes. The nodes then get new tokens. The number of operations can exceed
-/// [`OPS_MAX`](crate::state::document::OPS_MAX), so write them in chunks.
+/// Returns the operations that delete the tokens of all nodes. After the deletion, the nodes get new tokens. The number
+/// of operations can exceed [`OPS_MAX`](crate::state::document::OPS_MAX), so write the operations in chunks.
 pub fn delete_all_ops(state: &State) -> Vec<DocumentOp> {
     tokens_with_id_prefix(state, ID_PREFIX.to_owned()).map(|(token, _)| delete_op(token)).collect()
 }

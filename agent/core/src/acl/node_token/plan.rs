@@ -1,7 +1,7 @@
 //! Plans the writes that make a node's stored tokens match the tokens that the node is entitled to.
 //!
-//! Tokens are created only when the node itself requests them. The leader reduces their permissions or deletes them
-//! when necessary, even while the node is absent.
+//! Tokens are created only when the node itself requests them. When necessary, the leader reduces a token's permissions
+//! or deletes the token, even while the node is absent.
 
 use std::collections::BTreeMap;
 
@@ -25,8 +25,8 @@ const ABSENT_NODE_GRACE_PERIOD_MS: UnixMs = 72 * 3_600_000;
 /// The fields through which a token gets permissions.
 const LINK_FIELDS: [&str; 5] = ["Policies", "Roles", "ServiceIdentities", "NodeIdentities", "TemplatedPolicies"];
 
-/// Returns the topics that signal that a node's tokens have changed, or that [`Planner::issue_ops`] may have work to do
-/// for that node.
+/// Returns the topics to watch for one node. They signal that the node's tokens have changed, or that
+/// [`Planner::issue_ops`] may have work to do for the node.
 pub fn change_topics(state: &State, node: &str) -> Vec<Topic> {
     let settings = [level::DOCUMENT_ID, BOOTSTRAP_SETTING_ID].map(|id| Topic::document(Collection::Setting, id));
     let tokens = stored_tokens(state, node).into_iter().map(|(token, _)| token.id);
@@ -132,8 +132,9 @@ impl Planner<'_> {
         match purpose {
             Purpose::Agent | Purpose::Dns => {}
             Purpose::Policy(name) => token.set("Policies", json!([bundle_plan::policy_id(name)])),
-            // Copy the anonymous token's links. Without a node token, the hub's definitions would use the anonymous
-            // token, so they must keep the anonymous token's permissions when they use this token instead.
+            // Give this token the same policies, roles and identities as the anonymous token. The services, checks and
+            // templates from the hub use the anonymous token if there is no node token, and they must not lose its
+            // permissions when they use this token instead.
             Purpose::Hub => {
                 let anonymous = Record::by_id(self.state, Collection::AclToken, ANONYMOUS_ID);
                 for field in LINK_FIELDS {
@@ -145,8 +146,8 @@ impl Planner<'_> {
         token
     }
 
-    /// Adds conditions that make the operations fail if another revision is applied or the node is revoked in the
-    /// meantime.
+    /// Adds conditions to `ops`, so that the write fails if another revision has been applied or the node has been
+    /// revoked since `ops` was planned.
     fn with_bundle_and_revocation_checks(&self, node: &str, mut ops: Vec<DocumentOp>) -> Vec<DocumentOp> {
         if !ops.is_empty() {
             let (collection, id) = (Collection::Revocation, node.to_lowercase());

@@ -153,7 +153,7 @@ fn a_node_gets_only_the_tokens_that_it_needs() {
 }
 
 #[test]
-fn the_leader_deletes_the_token_of_an_absent_node_when_its_template_or_policy_is_removed() {
+fn the_leader_deletes_the_token_of_an_absent_node_if_the_template_or_policy_no_longer_applies() {
     let moved = (ItemKind::Template, "/pos", r#"{"Nodes": {"role": "office"}, "Body": ["pos"]}"#);
     for remaining in [&[POS_POLICY][..], &[POS_TEMPLATE], &[POS_POLICY, moved]] {
         let mut site = Site::new(&ALL_ITEMS);

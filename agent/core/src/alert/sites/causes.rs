@@ -14,8 +14,8 @@ use crate::state::tables::UnixMs;
 /// The maximum number of problems that one message lists.
 const PROBLEMS_LISTED_MAX: usize = 5;
 
-/// A report always has space for this many problems. If a report lists fewer problems and omits others, the site is
-/// hiding the omitted problems.
+/// A report always has space for this many problems. If a report lists fewer than this number but still omits problems,
+/// the cause is not lack of space: the site is hiding those problems.
 const PROBLEMS_THAT_ALWAYS_FIT: usize = 4;
 
 fn cause_of(problem: &Problem) -> Cause {

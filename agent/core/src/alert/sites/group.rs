@@ -1,7 +1,7 @@
 //! Group alerts: one alert covers many sites, so that an outage cannot fill the queue.
 //!
-//! A group uses a different alert subject for each order of magnitude of its size. Another message is therefore sent
-//! when the number of sites gains or loses a digit, such as from 99 to 100.
+//! A group has a separate alert subject for each size range: 1-9 sites, 10-99 sites, and so on. Another message is
+//! therefore sent when the group's size moves into a different range, such as from 99 to 100.
 
 use super::{Observation, SiteScan};
 

@@ -76,8 +76,8 @@ impl OfflineSites {
                 _ => _ = self.standings.insert(name.clone(), ReportingMode::Own),
             }
         }
-        // Assign individual alerts to newly offline sites first, and then to the sites that are still offline after a
-        // larger outage.
+        // Assign individual alerts first to the sites that have just gone offline (`new`). Then assign them to the
+        // sites that a group alert covers and that are still offline (`grouped`).
         for names in [new, grouped] {
             let mut allowance = self.allowance;
             let standing = if names.iter().all(|_| allowance.try_take(INDIVIDUAL_ALERT_RATE, pass.now)) {

@@ -37,8 +37,9 @@ const SITE_CAUSES_MAX: usize = 10;
 /// The maximum number of causes that get their own group alert.
 const CAUSE_GROUPS_MAX: usize = 10;
 
-/// An alert covers a cause that began before the alert started, or up to this many milliseconds afterward. The
-/// tolerance is needed because the two start times are recorded by different servers.
+/// The clock tolerance for deciding whether an alert covers a cause. A cause is covered if it began before the alert
+/// started, or at most this many milliseconds later. The tolerance is needed because different servers record the two
+/// start times.
 const CLOCK_TOLERANCE_MS: u64 = 1000;
 
 /// The remark for an alert that ends although sites are still unhealthy.
@@ -173,8 +174,8 @@ impl UnhealthySites {
             let is_member = |failure: &Failure<'_>| is_inherited || self.grouped.contains(&failure.key);
             failures.retain(|failure| failure.is_reported_on_current_connection() || is_member(failure));
             let is_widespread = is_inherited || failures.len() > INDIVIDUAL_ALERTS_MAX;
-            // Count the sites that are not in the group yet. Once the group's message has been sent, the receiver
-            // learns about such a site only if the site gets its own alert.
+            // Count the sites that are not in the group yet, because they may need individual alerts. Once the group's
+            // message has been sent, an individual alert is the only way for the receiver to learn about such a site.
             let new = failures.iter().filter(|failure| !is_member(failure)).count();
             if !is_widespread || is_open(&cause) && new <= INDIVIDUAL_ALERTS_MAX {
                 individual.extend(failures.extract_if(.., |failure| !is_member(failure)));
@@ -186,7 +187,8 @@ impl UnhealthySites {
                 groups.entry(cause).or_default().extend(failures);
             }
         }
-        // The sites that are still failing after a larger outage get individual alerts once few enough of them remain.
+        // After a large outage, the sites that are still failing get individual alerts as soon as their number is small
+        // enough.
         let is_inherited = pass.is_starting && is_open(&None);
         if is_inherited {
             scattered.extend(individual.extract_if(.., |failure| !self.pending.contains(&failure.key)));

@@ -71,7 +71,7 @@ fn a_new_leader_repeats_the_open_alerts_at_once() {
 }
 
 #[test]
-fn an_alert_is_not_repeated_while_messages_are_queued_or_after_its_recovery() {
+fn an_alert_is_not_repeated_while_messages_are_queued_or_after_the_check_recovers() {
     let mut world = harness_with_repeated_alerts(1);
     world.is_online = false;
     world.set_service_status("db", Critical);

@@ -82,13 +82,14 @@ fn put_datacenter_ca(datacenter: &str, ca: &Content<DatacenterCa>, index: Index)
     DocumentOp::Put { document: Box::new(document), cas: Some(index) }
 }
 
-/// Trusts a CA for one datacenter's name. The write fails if the name already has a CA.
+/// Returns the operation that stores a CA as trusted for one datacenter name. The write fails if a CA is already stored
+/// for that name.
 pub fn trust_datacenter_op(datacenter: &str, authority: String) -> DocumentOp {
     put_datacenter_ca(datacenter, &Content::new(DatacenterCa { authority, inviter: false, replaced: Vec::new() }), 0)
 }
 
-/// Returns the operation that trusts the inviter's CA, taken from an invitation that this datacenter has accepted.
-/// Returns `None` if there is nothing to write.
+/// Returns the operation that stores the inviting datacenter's CA as trusted. The CA comes from an invitation that the
+/// local datacenter has accepted. Returns `None` if there is nothing to write.
 pub fn trust_inviting_datacenter_op(state: &State, datacenter: &str, authority: &str) -> Option<DocumentOp> {
     let known = DatacenterCa { authority: authority.to_owned(), inviter: true, replaced: Vec::new() };
     let digest = Digest::of(&STANDARD.decode(authority).unwrap_or_default());

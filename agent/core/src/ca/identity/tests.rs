@@ -59,7 +59,7 @@ fn a_certificate_is_anonymous_if_its_names_identify_no_agent() {
 }
 
 #[test]
-fn a_server_is_never_identified_by_a_host_client_or_mesh_certificate() {
+fn host_and_client_and_mesh_certificates_never_identify_the_caller_as_a_server() {
     let cases: [(&[&str], _); 4] = [
         (&["web1.example.test"], client_principal("dc1", None)),
         (&["client.dc2.consul"], client_principal("dc2", None)),

@@ -48,8 +48,8 @@ pub struct NodeDefinitions {
     pub is_undo: bool,
     /// The digest of the bundle's list of items. Empty if the definitions come from a server of version 0.7.
     pub items: String,
-    /// The bundle's confirmation timeout; `None` once the site has confirmed the bundle. [`super::topic`] does not
-    /// signal the change to `None`.
+    /// The bundle's confirmation timeout; `None` once the site has confirmed the bundle. Watchers of [`super::topic`]
+    /// are not notified when this field changes to `None`.
     pub unconfirmed: Option<Timeout>,
     /// Plugins, services, checks and templates, in this order.
     pub definitions: Vec<NamedDefinition>,

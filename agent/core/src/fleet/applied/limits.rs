@@ -51,7 +51,7 @@ impl HubPermissions {
         }
     }
 
-    /// Requires a permission for every name of a resource kind.
+    /// Requires the policy to grant `access` to all resources of one kind, whatever their names.
     ///
     /// # Errors
     /// The policy does not grant the permission, or excludes some names.
@@ -67,8 +67,8 @@ impl HubPermissions {
         }
     }
 
-    /// Requires the permission to write or delete an item. [`DefinitionValidator`] covers services, checks and
-    /// templates.
+    /// Requires the permission to write or delete an item. Services, checks and templates always pass here, because
+    /// [`DefinitionValidator`] checks the permissions for them.
     pub(super) fn require_item(&self, kind: ItemKind, name: &str) -> Result<(), MissingPermission> {
         match kind {
             ItemKind::Prefix => self.require(Access::Write, Resource::KeyPrefix(name), "write on all keys below it"),

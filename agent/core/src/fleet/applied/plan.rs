@@ -56,8 +56,8 @@ pub(super) fn bundle_ops(
     let mut ops = Vec::new();
     for (kind, name) in before.items.keys().filter(|key| !bundle.items.contains_key(key)) {
         ops.push(delete_record_op(Collection::Applied, item_id(*kind, name)));
-        // If the hub has lost write access to a removed item, do not delete the item. The item then belongs to the
-        // site.
+        // If the bundle drops an item that the hub is not authorized to write, keep the item at the site. The site then
+        // owns the item.
         match (kind, allowed.require_item(*kind, name)) {
             (ItemKind::Key, Ok(())) => ops.push(BundleOp::DeleteKey(name.clone())),
             (ItemKind::Policy, Ok(())) => ops.push(delete_record_op(Collection::AclPolicy, policy_id(name))),
@@ -85,8 +85,8 @@ pub(super) fn bundle_ops(
     Ok(ops)
 }
 
-/// Returns the command that releases a hub's items from management after the site has left that hub. Keys, policies and
-/// plugin files are kept.
+/// Returns the command that stops tracking the items from a hub, after the site has left that hub. The site keeps the
+/// keys, policies and plugin files.
 pub fn release_managed_items_command(state: &State) -> Option<Command> {
     let hub = state.applied_bundle_record()?.hub;
     if state.hubs().any(|(name, _)| name == hub) {

@@ -72,8 +72,8 @@ pub fn decide(state: &State, site: &str, application: &Application, now_ms: Unix
     let hub_ca = state.agent_ca().map(|ca| ca.fingerprint()).unwrap_or_default();
     if let Some(position) = clients.devices.iter().position(|known| known.id == device) {
         let decision = decide_for_known_device(clients, &clients.devices[position], node)?;
-        // A device pins the hub's current CA when the device is accepted. Record that CA, to show that the device has
-        // stopped depending on the former CA.
+        // When a device is accepted, it pins the hub's current CA. Record that CA, so that the hub knows that the
+        // device does not depend on an older CA.
         if decision == Decision::Accept && clients.devices[position].hub_ca != hub_ca {
             clients.devices[position].hub_ca = hub_ca;
             return Ok(Decision::Write(vec![save(site, &record)]));

@@ -1,9 +1,10 @@
 //! The messages with which a client agent joins a site. Between the site and the hub, they are sent as [trailers] of
 //! pings.
 //!
-//! An application is the agent's request to join. It names the certificate of the server that the agent is connected
-//! to, and a server relays only the applications that name its own certificate. This binds the exchange to the agent's
-//! TLS connection: another host on the LAN can neither replay an application nor present the hub's decision as its own.
+//! An application is the agent's request to join. The application names the certificate of the server that the agent is
+//! connected to, and a server relays an application only if the named certificate is the server's own. This check binds
+//! the exchange to the agent's TLS connection. Another host on the LAN therefore cannot replay an application, or pass
+//! the hub's decision to the agent as a response from that host.
 //!
 //! [trailers]: crate::fleet::trailer
 
@@ -134,8 +135,8 @@ impl Application {
         DeviceId::of(&self.key.0)
     }
 
-    /// The bytes that a hub server signs. They state that the application came from a server of the site named in the
-    /// application, and whether the device is admitted or pending.
+    /// Returns the bytes that a hub server signs. The bytes state two facts: the application came from a server of the
+    /// site that the application names, and the device is admitted (or pending, if `is_admitted` is false).
     pub fn statement(&self, is_admitted: bool) -> Vec<u8> {
         let digest = Digest::of(&self.signed_bytes());
         [b"lictor site client decision".as_slice(), &[u8::from(is_admitted)], digest.as_bytes()].concat()
@@ -169,13 +170,13 @@ pub enum Outcome {
     Admitted(HubSignature),
     /// The device waits for approval. The response is signed if the application has an invitation.
     Pending(Option<HubSignature>),
-    /// The device was removed, for this reason.
+    /// The device was removed. The string gives the reason.
     Removed(String),
-    /// The application was rejected, for this reason.
+    /// The application was rejected. The string gives the reason.
     Rejected(String),
-    /// The hub has not seen the application, for this reason.
+    /// The application did not reach the hub. The string gives the reason.
     NotRelayed(String),
-    /// The hub may or may not have recorded the application, for this reason.
+    /// The hub may or may not have recorded the application. The string explains why the outcome is unknown.
     Unknown(String),
 }
 

@@ -132,7 +132,8 @@ impl State {
         load_or_new(self, site).content.known
     }
 
-    /// The devices that have pinned the hub's CA with this fingerprint, as `NODE.SITE`.
+    /// Returns the admitted and pending devices whose pinned hub CA has this `fingerprint`. Each device is listed as
+    /// `NODE.SITE`.
     pub(crate) fn site_clients_pinning_ca(&self, fingerprint: &str) -> Vec<String> {
         self.site_clients_where(&|device| device.status != ClientStatus::Removed && device.hub_ca == fingerprint)
     }

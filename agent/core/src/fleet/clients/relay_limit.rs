@@ -1,9 +1,10 @@
 //! Rate-limits the applications (join requests) that a site's server relays to the hub, because any host on the LAN can
 //! send an application and the uplink may be metered.
 //!
-//! Devices that the hub has not recognized share one rate limit. Once the hub recognizes a device, the device gets its
-//! own limit, and the token that its application consumed is returned to the shared token bucket. Thus all client
-//! agents of a site can join at once, and unrecognized devices cannot delay a pending device.
+//! A device is *recognized* if the hub has a record of it. Unrecognized devices share one token bucket. Once the hub
+//! recognizes a device, the device gets its own bucket, and the token that its application consumed is returned to the
+//! shared bucket. Thus all client agents of a site can join at once, and unrecognized devices cannot delay a device
+//! that is waiting for approval.
 
 use std::collections::BTreeMap;
 

@@ -33,8 +33,9 @@ impl Violation {
     }
 }
 
-/// Validates a revision. Conflicts and bundle limits are checked for `sites`, for unregistered sites that have a `site`
-/// block, and for hypothetical sites that have exactly the labels of a selector.
+/// Validates a revision. Conflicts and bundle limits are checked for three kinds of sites: the sites in `sites`,
+/// unregistered sites that have a `site` block, and one hypothetical site per selector. A hypothetical site has exactly
+/// the labels that its selector requires.
 pub fn check(revision: &Revision, sites: &Sites) -> Vec<Violation> {
     let mut violations: Vec<_> = check_totals(revision).map(|message| Violation::new(None, message)).collect();
     if !violations.is_empty() {

@@ -78,7 +78,7 @@ pub struct ExpansionError {
 }
 
 impl ExpandedItem {
-    /// Names an item.
+    /// Creates an item with this type and name. The item's content is not loaded yet.
     pub fn new(kind: ItemKind, name: String) -> ExpandedItem {
         ExpandedItem { kind, name, pattern: None, assigned_by: Arc::default() }
     }
@@ -101,7 +101,7 @@ impl ExpandedItem {
 }
 
 impl Assignment {
-    /// Whether the content of one of the assignment's items has placeholders.
+    /// Whether the content of `item`, which belongs to this assignment, has placeholders.
     pub fn expands(&self, item: &Item) -> bool {
         let key = (item.kind, &item.name);
         self.expanded.binary_search_by(|expanded| (expanded.kind, &expanded.name).cmp(&key)).is_ok()

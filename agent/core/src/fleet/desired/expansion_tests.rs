@@ -85,7 +85,7 @@ fn an_assignment_cannot_enable_placeholders_for_an_item_that_it_does_not_contain
 }
 
 #[test]
-fn replacing_site_blocks_with_a_placeholder_affects_a_site_only_if_its_content_changes() {
+fn a_switch_from_site_blocks_to_a_placeholder_affects_only_sites_whose_content_changes() {
     let mut sites: Sites = (0..5000).map(|number| (format!("shop-{number}"), city(&number.to_string()))).collect();
     let blocks: Vec<Block> =
         sites.iter().map(|(name, labels)| (Tier::Site, &**name, &*labels["city"], false)).collect();
@@ -98,7 +98,7 @@ fn replacing_site_blocks_with_a_placeholder_affects_a_site_only_if_its_content_c
 }
 
 #[test]
-fn a_change_with_placeholders_appears_only_once_in_a_plan_for_several_sites() {
+fn a_plan_lists_a_placeholder_change_once_even_if_the_change_affects_several_sites() {
     let sites = Sites::from(["a", "b", "c"].map(|name| (name.to_owned(), city("a"))));
     let plan = Plan::new(&revision_with_expanded_key("${site}"), &revision_with_expanded_key("${label.city}"), &sites);
     assert_eq!(plan.changes.values().map(|sites| (sites.count, &*sites.example)).collect::<Vec<_>>(), [(2, "b")]);

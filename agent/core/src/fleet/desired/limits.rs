@@ -1,7 +1,8 @@
 //! The permitted names and sizes of items, bundles and revisions.
 //!
-//! A site holds its bundle twice (as blobs, and as keys and plugin files), and holds two bundles while it changes to
-//! another revision. The bundle limits keep the total within the memory of a 256 MB device.
+//! A site stores the content of its bundle twice: once as blobs, and once as KV keys and plugin files. While the site
+//! changes to another revision, it also holds two bundles. The bundle limits keep the total within the memory of a 256
+//! MB device.
 
 use super::{ItemKind, Items};
 use crate::fleet::blob::{BLOB_BYTES_MAX, BlobRef};

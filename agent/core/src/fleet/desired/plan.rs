@@ -52,8 +52,8 @@ impl AffectedSites {
 /// The changes that result from replacing one revision with another.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
-    /// The changes. An item appears several times if its change differs between sites. A change to an assignment is
-    /// listed with zero sites if it reaches no site.
+    /// The changes. An item appears several times if its change differs between sites. If a change to an assignment
+    /// affects no site, the change is still listed, with a site count of zero.
     pub changes: BTreeMap<Change, AffectedSites>,
     /// The number of sites whose bundle changes.
     pub sites: usize,

@@ -43,8 +43,8 @@ pub struct Assignment {
     pub sensitive: Vec<String>,
     /// The items.
     pub items: Vec<Item>,
-    /// The items whose content has placeholders, sorted by type and name. Version 0.7 cannot decode an assignment that
-    /// has this field, so that version never delivers such content unexpanded.
+    /// The items whose content has placeholders, sorted by type and name. A hub of version 0.7 cannot decode an
+    /// assignment that has this field, so such a hub never delivers the content with its placeholders unexpanded.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub expanded: Vec<ExpandedItem>,
 }

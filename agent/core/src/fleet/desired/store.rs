@@ -120,8 +120,8 @@ impl State {
     }
 }
 
-/// The deletion of old revisions and unused blobs, in steps. A sweep ends early if a revision is stored, or if a
-/// rollout of an expired revision starts. The next sweep completes the work.
+/// Deletes old revisions and unused blobs in several steps. A sweep ends early if a new revision is stored, or if a
+/// rollout starts for a revision that the sweep was going to delete. The next sweep completes the work.
 #[derive(Debug)]
 pub struct Sweep {
     /// The newest revision when the sweep was planned.

@@ -238,7 +238,7 @@ fn a_sweep_does_not_delete_a_revision_that_is_pinned_concurrently() {
 }
 
 #[test]
-fn a_revision_write_and_a_concurrent_deletion_of_its_blobs_cannot_both_succeed() {
+fn the_hub_cannot_both_store_a_revision_and_concurrently_delete_the_blobs_of_the_revision() {
     let mut state = hub_with_revisions(1);
     let revision = upload_revision_blobs(&mut state, "new");
     let mut sweep = Sweep::for_full_store(&state, &BTreeSet::new());

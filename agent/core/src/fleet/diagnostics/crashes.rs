@@ -1,4 +1,4 @@
-//! Defines the format of the crash file, and which crashes the file retains. The file stores the reason and the last
+//! Defines the format of the crash file and the rules for retaining crashes. The file stores the reason and the last
 //! log lines of each crash.
 //!
 //! The file has slots of a fixed size. The first slot describes the running process, and is blank after an orderly
@@ -140,7 +140,7 @@ impl CrashHistory {
         slots
     }
 
-    /// Returns the crashes up to a maximum age, oldest first.
+    /// Returns the crashes that are at most `age_ms_max` old, oldest first.
     pub fn crashes_within(&self, age_ms_max: u64, now: &HostTime) -> Vec<Crash> {
         let crashes = self.crashes.iter().cloned().map(|ProcessRecord { at, version, reason, omitted, lines }| Crash {
             age_ms: at.age_ms(now),

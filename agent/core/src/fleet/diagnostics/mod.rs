@@ -1,7 +1,7 @@
 //! The diagnostics that a hub requests from the nodes of a site: their recent log, their crashes and `doctor`'s report.
 //!
-//! A site's leader sends each node a [`Query`], and returns one [`NodeDiagnostics`] for each node. Both are JSON.
-//! [`recent_log`] and [`crashes`] hold the rules for the data that a node keeps for such a query.
+//! A site's leader sends each node a [`Query`], and returns one [`NodeDiagnostics`] for each node. Both types are
+//! encoded as JSON. The modules [`recent_log`] and [`crashes`] decide which data a node keeps for such a query.
 
 pub mod crashes;
 pub mod recent_log;
@@ -17,7 +17,8 @@ use crate::doctor::{Problem, SkippedCheck};
 /// The maximum number of nodes that one request queries.
 pub const NODES_MAX: usize = 64;
 
-/// The size limit for the diagnostics of all nodes together, as JSON, in bytes. Uplinks are metered.
+/// The size limit for the diagnostics of all nodes together, as JSON, in bytes. The size is limited because uplinks are
+/// metered.
 pub const RESPONSE_BYTES_MAX: usize = 512 << 10;
 
 /// The size limit for a log line, the reason of a crash or an error, in bytes.

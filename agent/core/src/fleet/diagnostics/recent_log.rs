@@ -71,7 +71,8 @@ impl RecentLog {
         should_save
     }
 
-    /// Returns the lines up to a maximum age, oldest first, and whether any line of that period was evicted.
+    /// Returns the lines that are at most `age_ms_max` old, oldest first, and whether any line of that period was
+    /// evicted.
     pub fn lines_within(&self, age_ms_max: u64, now: Instant) -> (Vec<String>, bool) {
         let is_recent = |at: Instant| now.saturating_since(at).as_millis() <= u128::from(age_ms_max);
         let lines = self.lines.iter().filter(|line| is_recent(line.at)).map(|line| line.text.to_string());

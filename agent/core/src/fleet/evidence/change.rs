@@ -49,7 +49,8 @@ impl Change {
     }
 
     /// Returns the record to store when `after` replaces `before`, or `None` if the bundles are equal. New labels can
-    /// change the bundle without a new revision. Such a change extends the existing record of that revision.
+    /// change the bundle without creating a new revision. In that case, the differences are added to the existing
+    /// record of the current revision.
     pub(in crate::fleet) fn between(state: &State, before: &Bundle, after: &Bundle) -> Option<Change> {
         if before == after {
             return None;
@@ -105,9 +106,9 @@ impl Change {
         }
         let has_changed_policy = changed.iter().any(|(kind, _)| *kind == ItemKind::Policy);
         self.has_unknown_readers |= has_changed_policy || !unnamed.is_empty();
-        // Any definition may depend on a changed policy. A changed key that no template names may be read directly by a
-        // program. Services and checks count as possibly affected by such a key, because their health shows whether
-        // those programs still work.
+        // Any definition may depend on a changed policy. If no template names a changed key, a program may still read
+        // that key directly. Services and checks then count as possibly affected, because their health shows whether
+        // such programs still work.
         let may_depend = |kind: ItemKind| {
             has_changed_policy || !unnamed.is_empty() && matches!(kind, ItemKind::Service | ItemKind::Check)
         };
@@ -116,8 +117,8 @@ impl Change {
     }
 }
 
-/// Decodes the definitions of a bundle that `is_wanted` selects. A definition that cannot be decoded is assumed to
-/// select all nodes.
+/// Decodes those definitions in `bundle` for which `is_wanted` returns `true`. A definition that cannot be decoded is
+/// assumed to select all nodes.
 fn decode_definitions<'a>(
     state: &State,
     bundle: &'a Bundle,

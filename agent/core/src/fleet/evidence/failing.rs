@@ -1,5 +1,5 @@
-//! Finds a changed definition that works on none of its nodes. If the definition did not work before the change either,
-//! this site cannot show whether the revision would break the definition at other sites.
+//! Finds a changed definition that fails on every running node that it selects. If the definition was already failing
+//! before the change, this site cannot show whether the revision would break the definition at other sites.
 
 use std::collections::BTreeSet;
 

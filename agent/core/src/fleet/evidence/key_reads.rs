@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn a_template_is_scanned_with_its_own_delimiters() {
+    fn the_template_scan_respects_custom_delimiters() {
         let body = json!({ "contents": "[[ key `a/b` ]] key `c`", "left_delimiter": "[[", "right_delimiter": "]]" });
         let reads = KeyReads::of_template(&body);
         assert_eq!((reads.overlaps_prefix("a/"), reads.references_key("c")), (true, false));

@@ -162,20 +162,21 @@ impl Evidence {
         collect_up_to_json_bytes(idle, IDLE_SELECTORS_BYTES_MAX)
     }
 
-    /// Returns the names of the visible nodes that are absent without having failed.
+    /// Returns the names of the nodes that are absent but have not failed. Omits the nodes for which `is_visible`
+    /// returns `false`.
     pub(super) fn departed_nodes(&self, is_visible: impl Fn(&str) -> bool) -> Vec<String> {
         let departed = self.nodes.iter().filter(|node| node.presence == Presence::Absent && is_visible(&node.name));
         collect_up_to_json_bytes(departed.map(|node| &node.name), DEPARTED_NODES_BYTES_MAX)
     }
 
-    /// Summarizes the visible nodes, whether or not they are running.
+    /// Summarizes the nodes for which `is_visible` returns `true`, whether or not they are running.
     pub(super) fn node_labels(&self, is_visible: impl Fn(&str) -> bool) -> NodeLabels {
         let visible = self.nodes.iter().filter(|node| is_visible(&node.name));
         NodeLabels::of(visible.map(|node| (node.name.as_str(), &node.meta)))
     }
 
-    /// Classifies the site's `total` failed nodes. Returns the default value if the change is unknown. The hub then
-    /// blames the revision for every new failure.
+    /// Classifies the site's failed nodes, whose number is `total`. If the change is unknown, returns the default
+    /// value, and the hub then blames the revision for every new failure.
     pub(super) fn failed_nodes(&self, total: u32) -> FailedNodes {
         let Some((change, applied_at)) = &self.change else { return FailedNodes::default() };
         let mut failed = FailedNodes { total, ..FailedNodes::default() };

@@ -134,7 +134,7 @@ fn untested_reason_with_tills_off(before: &[TestItem], after: &[TestItem]) -> Op
 }
 
 #[test]
-fn a_changed_definition_is_untested_until_an_affected_node_is_running() {
+fn a_site_reports_a_changed_definition_as_untested_until_an_affected_node_is_running() {
     let mut shop = Shop::new();
     shop.shut_down("till-1");
     shop.unplug("till-2");
@@ -156,12 +156,12 @@ fn a_revision_counts_as_tested_if_only_unaffected_nodes_are_absent() {
 }
 
 #[test]
-fn a_removed_definition_is_untested_while_its_former_nodes_are_absent() {
+fn a_site_reports_a_removed_definition_as_untested_while_the_affected_nodes_are_absent() {
     assert_eq!(untested_reason_with_tills_off(&[service("pos", "till", 1)], &[]), absent_tills_reason());
 }
 
 #[test]
-fn a_changed_key_is_untested_while_the_nodes_that_may_read_it_are_absent() {
+fn a_site_reports_a_changed_key_as_untested_while_nodes_that_may_read_the_key_are_absent() {
     for reader in
         [template("till", "{{ key `config/port` }}"), template("till", "{{ key $k }}"), service("pos", "till", 1)]
     {
@@ -173,7 +173,7 @@ fn a_changed_key_is_untested_while_the_nodes_that_may_read_it_are_absent() {
 }
 
 #[test]
-fn a_changed_plugin_file_is_untested_while_the_nodes_that_run_it_are_absent() {
+fn a_site_reports_a_changed_plugin_file_as_untested_while_nodes_with_the_plugin_are_absent() {
     let with_file = |content: &str| {
         [
             definition(ItemKind::Plugin, "probe", "*", json!({})),
@@ -185,14 +185,14 @@ fn a_changed_plugin_file_is_untested_while_the_nodes_that_run_it_are_absent() {
 }
 
 #[test]
-fn a_revision_is_untested_if_its_only_change_selects_no_node() {
+fn a_site_reports_a_revision_as_untested_if_the_only_change_selects_no_node() {
     let no_kiosk = Some(Untested { selector: "role=kiosk".into(), are_nodes_absent: false });
     assert_eq!(untested_reason_with_tills_off(&[], &[service("menu", "kiosk", 1)]), no_kiosk);
     assert_eq!(untested_reason_with_tills_off(&[], &[service("menu", "kiosk", 1), service("db", "server", 1)]), None);
 }
 
 #[test]
-fn a_site_reports_its_idle_selectors_departed_nodes_and_node_labels() {
+fn a_site_reports_departed_nodes_and_node_labels_and_selectors_without_running_nodes() {
     let role = |role: &str| Labels::from([("role".into(), role.into())]);
     let mut shop = Shop::new();
     shop.shut_down("till-1");
@@ -206,7 +206,7 @@ fn a_site_reports_its_idle_selectors_departed_nodes_and_node_labels() {
 }
 
 #[test]
-fn an_untested_change_stays_untested_when_the_same_revision_gains_another_item() {
+fn a_site_still_reports_a_change_as_untested_after_the_same_revision_gains_another_item() {
     let mut shop = Shop::new();
     ["till-1", "till-2"].into_iter().for_each(|name| shop.shut_down(name));
     shop.apply(1, &[service("pos", "till", 1)]);
@@ -285,7 +285,7 @@ fn a_departed_node_is_forgotten_after_30_days_of_valid_clock_time() {
 }
 
 #[test]
-fn a_release_is_untested_until_at_least_one_node_of_each_kind_is_running() {
+fn a_site_reports_a_release_as_untested_if_all_nodes_of_one_kind_are_absent() {
     let mut shop = Shop::new();
     shop.apply(1, &[(ItemKind::Key, crate::fleet::release::Part::Agent.key(), "{}".to_owned())]);
     shop.unplug("till-1");

@@ -91,15 +91,16 @@ impl Draft {
         Draft { section, id: format!("{}{sequence:020}", section.prefix), index: 0, event }
     }
 
-    /// Returns a stored event to which the site of `change` can be added. To keep the history in order, only events
-    /// newer than the last fleet-wide event qualify.
+    /// Returns a stored event to which the site in `change` can be added. Only events newer than the last fleet-wide
+    /// event are considered, so that the history stays in order.
     fn reopen(state: &State, change: &Change, origin: &Origin) -> Option<Draft> {
         let (section, closed) = (Section::of(change), FLEET.last_sequence(state));
         let open: Vec<_> = section.documents(state).filter(|(sequence, _)| *sequence > closed).collect();
         let draft = |(_, document): (u64, &Arc<Document>)| {
             Some(Draft { section, id: document.id.clone(), index: document.modify_index, event: decode(document)? })
         };
-        // Also stop searching at the newest event that names this site, so that the events of each site stay in order.
+        // Search from newest to oldest, but not past an event that already names this site, so that the events of each
+        // site stay in order.
         let names_site = |draft: &Draft| draft.event.sites.iter().any(|site| change.site.as_ref() == Some(&site.name));
         let mut newest = open.into_iter().rev().take(OPEN_EVENTS_MAX).filter_map(draft);
         newest

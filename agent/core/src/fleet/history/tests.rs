@@ -95,7 +95,7 @@ fn events_stay_in_order_when_the_clock_is_set_back() {
 }
 
 #[test]
-fn concurrent_writers_do_not_overwrite_each_others_events() {
+fn a_concurrent_writer_cannot_overwrite_the_events_of_another_writer() {
     let mut state = State::default();
     let [first, second] =
         [1, 2].map(|revision| append(&state, Vec::new(), vec![rollout_started_change(revision)], &Origin::hub(1)));

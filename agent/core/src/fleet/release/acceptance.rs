@@ -58,8 +58,8 @@ pub enum Rejection {
     /// The release is not newer than the confirmed one.
     #[error("release {name} is not newer than the confirmed one (sequence {confirmed}): to go back, create it again")]
     Replayed { name: String, confirmed: u64 },
-    /// The release's binary is older than the installed package, and would replace a binary that the node has confirmed
-    /// from an earlier release.
+    /// The release has a binary that is older than the installed package. That binary would replace the binary of an
+    /// earlier release that the node has confirmed.
     #[error("release {name} is older than the installed package: create it with version {installed} or later")]
     Superseded { name: String, installed: String },
     /// The release has no build for the node.
@@ -84,8 +84,9 @@ impl Record {
             if self.confirmed.get(part).as_ref() != Some(&reference) {
                 let is_superseded = part == Part::Agent && reference.is_superseded_by(&node.installed_version);
                 let runs_newer_package = is_superseded && self.confirmed.agent.is_none();
-                // Skip verification if the release is old and the node runs its newer installed package instead. Like a
-                // confirmed release, such a release stays valid after a key rotation.
+                // Skip verification if the node runs its newer installed package instead of this release, and has
+                // already confirmed the same or a higher sequence number. Like a confirmed release, such a release
+                // stays valid after a key rotation.
                 if runs_newer_package && release.manifest.sequence <= self.sequences.agent.max(self.sequences.config) {
                     continue;
                 }

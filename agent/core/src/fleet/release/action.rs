@@ -68,7 +68,7 @@ pub enum StageError {
     /// The node lacks disk space, or cannot write its files.
     #[error("could not be installed: {0}")]
     Shortage(String),
-    /// The files do not work on this node. The text is a sentence without its subject, which is the release.
+    /// The files do not work on this node. The text completes a sentence whose subject is the release.
     #[error("{0}")]
     Unusable(String),
 }
@@ -97,8 +97,8 @@ pub struct UpdateStatus {
 }
 
 impl UpdateStatus {
-    /// Merges this status into `progress`, which describes how far the node has applied its definitions. A status for a
-    /// different revision than that of `progress` is outdated, so the node then counts as not settled.
+    /// Merges this status into `progress`, which describes how far the node has applied its definitions. If this status
+    /// and `progress` are for different revisions, the status is outdated, and the node counts as not settled.
     pub fn add_to(&self, progress: &mut NodeProgress) {
         let is_current = self.revision == progress.revision;
         progress.settled &= is_current && self.is_settled;

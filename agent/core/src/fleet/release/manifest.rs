@@ -90,7 +90,8 @@ pub enum Encoding {
     Lzma2Arm64,
     /// A bidiff patch for [`Package::base`], compressed with LZMA2.
     Delta,
-    /// An encoding of a later version. Nodes use another package of the file.
+    /// An encoding that a later version of lictor has added. A node that does not know the encoding uses another
+    /// package of the same file.
     #[serde(other)]
     Unknown,
 }

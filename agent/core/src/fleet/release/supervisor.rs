@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use super::record::{FailureCause, Record, Selection};
 
-/// How many times a trial may be started without reaching the hub. A trial is started again after a power cut, or after
-/// an operator restarts the service.
+/// How many times a trial may be started without reaching the hub. The supervisor restarts a trial after a power cut,
+/// or after an operator restarts the service.
 const TRIAL_STARTS_MAX: u32 = 5;
 
 /// The number of consecutive short runs after which the supervisor gives up on confirmed releases.
@@ -102,8 +102,8 @@ impl Supervisor {
             (self.short_runs, self.last_resort) = (0, None);
             return true;
         };
-        // Fail the trial only if the exited process ran it. The record can also hold a trial that has not run, because
-        // the agent has just stored that trial or the disk is not writable.
+        // Fail the trial only if the process that exited was running the trial's releases. The record can also hold a
+        // trial that has not run, because the agent has just stored that trial or the disk is not writable.
         if record.trial.as_ref().is_some_and(|trial| trial.selection == launch.selection) {
             record.fail_trial(FailureCause::Fault, reason);
             return true;

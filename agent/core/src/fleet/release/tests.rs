@@ -106,7 +106,7 @@ fn an_invalid_manifest_is_rejected() {
 }
 
 #[test]
-fn a_restart_turn_ends_only_when_its_server_releases_it_or_stays_down() {
+fn a_server_keeps_the_turn_to_restart_until_it_releases_the_turn_or_stays_down() {
     let (mut state, mut queue) = (State::default(), TurnQueue::default());
     let [first, second] = ["a", "b"].map(|node| queue.decide(&state, node, &voters("abcde", ""), Instant::START));
     let (TurnDecision::Take(first), TurnDecision::Take(second)) = (first, second) else { panic!("the turn is free") };
@@ -143,7 +143,7 @@ fn a_server_does_not_restart_if_the_quorum_needs_it() {
 }
 
 #[test]
-fn a_server_holds_no_turn_and_opens_no_connections_while_it_waits_for_its_maintenance_window() {
+fn a_server_holds_no_restart_turn_and_opens_no_connections_while_it_awaits_the_maintenance_window() {
     let mut updater = staged_updater(NodeFacts { is_server: true, ..node() });
     let test = |opens_connection| Action::Test { revision: 1, opens_connection };
     assert_eq!(updater.step(at(0)), test(true));

@@ -30,7 +30,7 @@ pub const CHUNK_BYTES: usize = 256 << 10;
 /// is still running.
 pub const UNUSED_FILE_GRACE: Duration = Duration::from_secs(6 * 3600);
 
-/// Names the chunk of a file that starts at an offset.
+/// Identifies a chunk by its file and its offset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct ChunkRequest {

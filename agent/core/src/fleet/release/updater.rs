@@ -33,7 +33,7 @@ const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::fr
 const TURN_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const HUB_TEST_INTERVAL_MAX: Duration = Duration::from_secs(30);
 
-/// A trial begins only if the node has reached the hub this recently.
+/// A trial begins only if the node has reached the hub within this time.
 const CONTACT_AGE_MAX: Duration = Duration::from_secs(60);
 
 /// For this long after startup, a client agent may restart outside the maintenance window to run releases that were
@@ -133,8 +133,8 @@ pub struct Updater {
     obstacle: Option<Obstacle>,
     /// The time of the last failure in this process, or the start of the process if there was no failure.
     failed_at: Instant,
-    /// The currently running trial, if a restart into a new trial is pending. The running trial continues if the record
-    /// with the new trial cannot be stored.
+    /// The trial that is currently running. Set while a restart into a new trial is pending. If the record with the new
+    /// trial cannot be stored, the running trial continues.
     replaced_trial: Option<Trial>,
     must_restart: bool,
 }
@@ -296,7 +296,7 @@ impl Updater {
         self.contact.last.filter(|_| waits).map(|(tested_at, _)| tested_at + self.timeout() / 10)
     }
 
-    /// Whether the tests have been failing for at least `factor` times the trial's timeout.
+    /// Whether the attempts to reach the hub have been failing for at least `factor` times the trial's timeout.
     fn is_cut_off(&self, now: Instant, factor: u32) -> bool {
         self.record.trial.is_some() && self.contact.failures > 1 && now >= self.contact.since + factor * self.timeout()
     }
@@ -362,7 +362,8 @@ impl Updater {
         self.record.trial.as_ref().is_some_and(|trial| trial.selection != *self.wanted() && !has_successor)
     }
 
-    /// Returns what must happen before the node may restart with the wanted releases.
+    /// Returns the next action that is required before the node may restart with the wanted releases, or `None` if no
+    /// action remains.
     fn next_action_before_restart(&self, now: Instant) -> Option<Action> {
         match self.next_attempt_at().map(|at| at.max(self.staging.at).max(self.storing.at)) {
             Some(at) if at <= now => {}
@@ -455,8 +456,8 @@ impl Updater {
     /// Records the result of [`Action::Test`]. `None` means that the hub did not respond.
     pub fn record_test(&mut self, result: Option<HubContact>, now: Instant) {
         let trial = self.record.trial.as_ref();
-        // While a server waits for the maintenance window, its tests do not open their own connection to the hub. Once
-        // a test finds that the window has started, repeat the test so that it opens such a connection.
+        // While a server waits for the maintenance window, it tests the hub without opening its own connection. Once a
+        // test finds that the window has started, repeat the test so that the server opens its own connection.
         let is_open = result.is_some_and(|contact| contact.restarts == RestartPermission::All);
         if is_open && self.node.is_server && trial.is_none() && self.is_outside_window() {
             self.contact = Contact { since: now, next_test: now, ..Contact::default() };

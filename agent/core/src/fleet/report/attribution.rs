@@ -2,7 +2,7 @@
 //!
 //! A new problem is attributed to the revision if it appears within 10 minutes after the revision starts to run
 //! somewhere at the site. Three events count as such a start: the site applies the revision, the live nodes converge,
-//! or a node returns that has been absent since the revision was applied. A node failure is never attributed, because a
+//! or a node returns after being absent since the revision was applied. A node failure is never attributed, because a
 //! report cannot distinguish a crashed node from one that was switched off.
 
 use std::collections::BTreeSet;
@@ -36,15 +36,15 @@ pub struct Attribution {
     /// The end of the time in which new problems are attributed to the revision.
     #[serde(skip_serializing_if = "is_default")]
     window_end_ms: UnixMs,
-    /// Whether the site has not converged since it applied the revision.
+    /// Whether the site has applied the revision, but has yet to converge on it.
     #[serde(skip_serializing_if = "is_default")]
     is_starting: bool,
     /// The nodes that have been listed as failed ever since the site applied the revision.
     #[serde(skip_serializing_if = "is_default")]
     awaited_nodes: BTreeSet<String>,
-    /// Whether the site has reported the revision as untested ever since the site converged on that revision, for
-    /// example because some affected nodes are absent. Nodes that have left count as absent. Until the site converges,
-    /// this field follows the latest report.
+    /// Until the site converges on the revision: whether the latest report lists the revision as untested. Afterward:
+    /// whether every report since convergence has done so. A revision is untested if, for example, some affected nodes
+    /// are absent. Nodes that have left count as absent.
     #[serde(skip_serializing_if = "is_default")]
     is_untested: bool,
     /// The attributed problems: the fingerprint of each, and when it started.

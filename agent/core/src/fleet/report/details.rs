@@ -42,15 +42,15 @@ pub struct Details {
     #[serde(skip_serializing_if = "is_default")]
     pub untested: Option<Untested>,
     /// Describes a failure, such as `pos is failing`. Set if the applied revision affects a definition, and that
-    /// definition works on none of its running nodes. This field and `untested` are never both set, so the size limit
-    /// needs to allow for only one of them.
+    /// definition fails on every running node that it selects. This field and `untested` are never both set, so the
+    /// size limit needs to allow for only one of them.
     #[serde(skip_serializing_if = "is_default")]
     pub failing_change: Option<String>,
     /// The failed nodes, by their relation to the applied revision.
     #[serde(skip_serializing_if = "is_default")]
     pub failed_nodes: FailedNodes,
-    /// Whether the site has a node that is not running and for which no similar node is running. Such a site may be
-    /// unable to test the next revision.
+    /// Whether the site has a group of similar nodes in which no node is running. Such a site may be unable to test the
+    /// next revision.
     #[serde(skip_serializing_if = "is_default")]
     pub has_absent_nodes: bool,
     /// The node selectors that the applied revision affects, and that match no running node.

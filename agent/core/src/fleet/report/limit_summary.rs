@@ -1,7 +1,7 @@
 //! What a site tells its hub about the limits that it applies to a revision, so that a plan can predict a rejection.
 //!
-//! Each part of the summary is either complete or absent, and an absent part permits everything. Omitting a part can
-//! therefore never cause a plan to predict a rejection wrongly.
+//! Each part of the summary is either complete or absent, and an absent part permits everything. A plan therefore never
+//! predicts a false rejection because a part was omitted.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -54,8 +54,8 @@ impl LimitSummary {
     /// Returns the parts that the node `node` may send to its hub, within the size limit.
     ///
     /// If the hub lacks permission to read the node's configuration, the summary contains only the permissions that
-    /// `wan.hub_policy` grants to the hub. The `deny` rules are also omitted, to hide the names in them, so the
-    /// reported policy is more permissive than the real policy.
+    /// `wan.hub_policy` grants to the hub. In that case, the policy's `deny` rules are also omitted, because they would
+    /// reveal the denied names. The reported policy is then more permissive than the real policy.
     #[must_use]
     pub fn for_hub(mut self, node: &str) -> LimitSummary {
         if let Some(mut rules) = self.hub_policy.take() {
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn the_summary_shows_a_hub_only_its_own_grants_unless_the_hub_has_agent_read_permission() {
+    fn a_hub_needs_agent_read_permission_to_see_more_than_its_own_grants_in_the_summary() {
         let grants = r#"key_prefix "" { policy = "write" }"#;
         let policy = format!(r#"{grants} key_prefix "merger/" {{ policy = "deny" }}"#);
         let expected = LimitSummary { hub_policy: summary(0, Some(grants)).hub_policy, ..LimitSummary::default() };

@@ -92,8 +92,8 @@ impl Report {
             .retain(|all| all.iter().all(|(key, value)| is_printable(key) && is_printable(value)));
     }
 
-    /// Drops the last problems and services until the report is within its size limit. The problem and service counts
-    /// are unchanged.
+    /// Drops entries from the end of the problem list and the service list until the report is within its size limit.
+    /// `problem_count` and `service_count` are unchanged.
     pub(super) fn truncated(mut self) -> Report {
         self.problems.truncate(PROBLEMS_MAX);
         self.clean();

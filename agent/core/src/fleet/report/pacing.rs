@@ -2,8 +2,8 @@
 //!
 //! Changes are sent at most every 10 seconds. The backoff is based on a *debt*: a duration that grows with every report
 //! and shrinks as time passes. The interval between reports doubles as the debt grows, so a flapping check causes only
-//! one report in 5 minutes. The progress of a revision is sent at once, and a problem that is new to the hub skips the
-//! backoff.
+//! one report in 5 minutes. Progress in applying a revision is reported at once. A report also skips the backoff if it
+//! has a problem that is new to the hub.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -20,8 +20,8 @@ const INTERVAL_MAX: Duration = Duration::from_secs(300);
 /// per this duration.
 const DEBT_PER_REPORT: Duration = Duration::from_secs(600);
 
-/// Once the debt exceeds the debt of `DEBT_REPORTS_BEFORE_BACKOFF` reports, each further report doubles the interval.
-/// The debt is capped at the debt of `DEBT_REPORTS_MAX` reports.
+/// The debt may reach `DEBT_REPORTS_BEFORE_BACKOFF` times `DEBT_PER_REPORT` before the backoff starts. Beyond that
+/// amount, each further report doubles the interval. The debt is capped at `DEBT_REPORTS_MAX` times `DEBT_PER_REPORT`.
 const DEBT_REPORTS_BEFORE_BACKOFF: u32 = 2;
 const DEBT_REPORTS_MAX: u32 = 8;
 

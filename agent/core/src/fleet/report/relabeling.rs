@@ -2,7 +2,8 @@
 //!
 //! A stored report records the labels that the site had when it got its bundle. The hub computes and compares bundles
 //! only if the site's current labels differ from the recorded labels, and it caches the result. If the hub restarts
-//! before it has saved the recorded labels, it compares against the digest in the site's report instead.
+//! before it has saved the recorded labels, it instead compares the bundle for the current labels with the digest in
+//! the site's report.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -52,8 +53,8 @@ pub struct RelabeledSites {
 }
 
 impl RelabeledSites {
-    /// Whether the site has applied its desired revision, but its current labels select different items than the site
-    /// has applied.
+    /// Whether the site has applied its desired revision, but the applied items differ from the items that the site's
+    /// current labels select.
     pub fn has_outdated_items(&mut self, state: &State, site: &SiteState) -> bool {
         let (name, after) = (&site.name, &site.record.labels);
         let stored = site.report.as_ref().filter(|stored| site.desired == Some(stored.report.applied));

@@ -11,8 +11,8 @@ impl Details {
 }
 
 impl Report {
-    /// Adds the site's latest revert to the report. Also adds a problem if `blocked_leader` is set, which means that
-    /// the applied bundle prevents that node from opening new connections to the hub.
+    /// Adds the site's latest revert to the report. Also adds a problem if `blocked_leader` is set. That parameter
+    /// names the site's leader if the applied bundle prevents the leader from opening new connections to the hub.
     pub fn with_revert_status(mut self, revert: Option<&Revert>, blocked_leader: Option<&str>) -> Report {
         self.details.can_revert = true;
         if let Some(revert) = revert {

@@ -33,7 +33,7 @@ const OFFLINE_WRITE_INTERVAL_MS: u64 = 10 * 60 * 1000;
 const URGENT_WRITES_BEFORE_BACKOFF: u32 = 3;
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(4 * 60), Duration::from_millis(ONLINE_WRITE_INTERVAL_MS));
 
-/// When a cause first appeared in the reports of a site.
+/// Records when a failure cause first appeared in the reports of a site.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Onset {
@@ -65,8 +65,8 @@ pub struct StoredReport {
     /// [`StoredReport::trailer`].
     #[serde(default, with = "trailer::json_only", skip_serializing_if = "trailer::is_default")]
     pub attribution: Arc<Attribution>,
-    /// The labels that the site had when it got its items, if the hub knows them. The postcard encoding omits this
-    /// field.
+    /// The labels that the site had when it received its items, if the hub knows those labels. The postcard encoding
+    /// omits this field.
     #[serde(default, with = "trailer::json_only", skip_serializing_if = "trailer::is_default")]
     pub labels: Option<Arc<Labels>>,
     /// The traffic that the hub has counted for the reporting device. The postcard encoding omits this field.
@@ -115,9 +115,9 @@ impl StoredReport {
         self.labels.as_ref().filter(|_| has_same_items)
     }
 
-    /// Records the site's current `labels` in a new report, if the site has applied the `items` that those labels
-    /// select. A site of version 0.7 reports no digest of its items. Such a site is assumed to have the current items
-    /// if `is_delivering` is true, or if the report has no labels yet.
+    /// Records the site's current `labels` in a new report, if the site has applied the items that those labels select.
+    /// `items` is the digest of those items. A site of version 0.7 reports no digest. Such a site is assumed to have
+    /// the current items if `is_delivering` is true, or if the report has no labels yet.
     pub fn with_labels_if_items_applied(
         mut self,
         labels: &Labels,
@@ -166,9 +166,9 @@ impl StoredReport {
         Ok(StoredReport { attribution, labels, traffic, ..self })
     }
 
-    /// Whether this report replaces `other`. Updating only the traffic count does not increase the sequence number. A
-    /// server may still be counting traffic on a site's former connection, but its updates therefore cannot displace a
-    /// newer report.
+    /// Whether this report replaces `other`. A server may still be counting traffic on a site's former connection. That
+    /// server's updates cannot displace a newer report, because a change to the traffic count alone does not increase
+    /// the sequence number.
     pub fn supersedes(&self, other: &StoredReport) -> bool {
         (self.sequence, self.traffic) > (other.sequence, other.traffic)
     }
@@ -244,8 +244,8 @@ impl SavedReport {
         if was_quiet || self.reaches_desired_revision(current, desired) { 0 } else { self.streak.saturating_add(1) }
     }
 
-    /// Whether `current` newly reports the desired revision. Only the desired revision counts, so that a site cannot
-    /// cause writes by reporting arbitrary revisions.
+    /// Whether the desired revision is applied in `current`, but was not applied in this saved report. Only the desired
+    /// revision counts, so that a site cannot cause writes by reporting arbitrary revisions.
     fn reaches_desired_revision(&self, current: &StoredReport, desired: Option<RevisionId>) -> bool {
         desired == Some(current.report.applied) && desired != Some(self.stored.report.applied)
     }

@@ -1,7 +1,7 @@
 //! The leader's state machine for the current rollout.
 //!
 //! Each step reads the replicated records and yields at most one write. In order of precedence, a step stores failures,
-//! stops the rollout, adds members to the current stage, or passes its gate.
+//! stops the rollout, adds members to the current stage, or marks that stage's gate as passed.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -28,8 +28,8 @@ const BATCHES_PER_WRITE: usize = 8;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// When a site loses a single node, the revision is blamed if enough members of the rollout have a failed node. The
-/// count of such members must reach both the number and the percentage below, because a few nodes of a large fleet are
-/// always being unplugged.
+/// count of such members must reach both the number and the percentage below, because in a large fleet it is normal for
+/// a few nodes to be unplugged.
 const SITES_LOSING_NODES_MIN: usize = 2;
 const SITES_LOSING_NODES_PERCENT_MIN: usize = 5;
 
@@ -51,7 +51,7 @@ type StageKey = (u64, usize, u32);
 struct Progress {
     key: StageKey,
     gate: Gate,
-    /// The failure reasons that are not stored yet, by site. The gate no longer tracks these members.
+    /// The failure reasons that are not stored yet, by site name. The gate has stopped tracking these failed sites.
     unsaved: BTreeMap<String, String>,
     filler: MemberSelector,
 }
@@ -115,8 +115,8 @@ impl Controller {
 }
 
 impl Progress {
-    /// Returns the write operations that the rollout needs. If the result is empty, this method has changed only the
-    /// displayed progress in `head`.
+    /// Returns the write operations that the rollout needs. An empty result means that any change to `head` affects
+    /// only the displayed progress.
     fn decide(&mut self, inputs: &Inputs<'_>, head: &mut RolloutHead, probes: &mut Vec<Probe>) -> Vec<DocumentOp> {
         let mut batches = inputs.state.rollout_member_batches(head.rollout.id);
         self.filler.refresh_candidates(inputs.state, &head.rollout, inputs.sites);

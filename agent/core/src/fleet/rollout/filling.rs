@@ -20,7 +20,8 @@ pub(super) struct MemberSelector {
     grace_period: Duration,
     /// The affected sites, with the registry index from which the list was computed.
     candidates: Option<(Index, Candidates)>,
-    /// Since when each site of the stage's scope has been applying the stable revision.
+    /// For each site in the stage's scope that is still applying the stable revision, the time since which it has been
+    /// doing so.
     lagging_since: BTreeMap<String, Instant>,
 }
 

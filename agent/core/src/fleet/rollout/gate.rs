@@ -30,7 +30,7 @@ const NEW_PROBLEM_GRACE_PERIOD: Duration = Duration::from_secs(60);
 /// The delay before a member is asked for its report again.
 const PROBE_RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// At least 1 in this many of a stage's testable members must test the revision.
+/// The minimum share of a stage's testable members that must test the revision, as 1 in N.
 const MEMBERS_PER_TESTED_MEMBER_MAX: usize = 10;
 
 /// The members that count as having tested the revision, although this gate does not observe their tests.
@@ -155,8 +155,9 @@ impl Gate {
             condition = Condition::Silent;
         }
         watch.set_condition(now, condition.clone());
-        // Reset `tested_since` if the report says that the revision is untested. The condition does not always show
-        // this: a site whose only affected node has failed is unhealthy, but is not testing the revision.
+        // Reset `tested_since` if the report says that the revision is untested. Checking `condition` is not enough.
+        // For example, if a site's only affected node has failed, the site's condition is `Unhealthy`, yet the site is
+        // not testing the revision.
         if facts.report.as_ref().is_some_and(|report| report.details.untested.is_some()) {
             watch.tested_since = None;
         }

@@ -29,7 +29,7 @@ pub(super) struct Baseline {
     /// The fingerprint of the error with which the site had rejected the stable revision.
     #[serde(skip_serializing_if = "is_default")]
     rejection: Option<u32>,
-    /// Whether the site had not managed to run the stable revision on all nodes.
+    /// Whether the site had not converged, or had neither applied the stable revision nor reported a rejection.
     #[serde(skip_serializing_if = "is_default")]
     pub(super) was_stuck: bool,
 }
@@ -65,11 +65,11 @@ pub(super) enum Condition {
     Updating,
     /// The site runs the revision and has no new problem.
     Healthy,
-    /// The site runs the revision and has this new problem.
+    /// The site runs the revision and has a new problem, which the string describes.
     Unhealthy(String),
-    /// The site has not tested the revision for this reason, but can do so later.
+    /// The site has not tested the revision, but can do so later. The string gives the reason.
     Untested(String),
-    /// The site cannot test the revision for this reason, which is not the revision's fault.
+    /// The site cannot test the revision, and the revision is not at fault. The string gives the reason.
     Untestable(String),
     /// The site is offline or does not respond.
     Silent,
@@ -89,7 +89,7 @@ impl Condition {
 
 impl Baseline {
     /// Returns the baseline of a site that should run the revision `stable`. The baseline includes earlier problems of
-    /// absent nodes, because those problems may return with the nodes. It includes only as many of them as fit within
+    /// absent nodes, because those problems may return with the nodes. Such problems are added only up to a total of
     /// `BASELINE_PROBLEMS_MAX`.
     pub(super) fn of(report: &Report, attribution: &Attribution, stable: RevisionId) -> Baseline {
         let room = BASELINE_PROBLEMS_MAX.saturating_sub(report.fault_count() as usize);
@@ -176,9 +176,9 @@ impl Baseline {
         report.faults().filter(|problem| !self.known.contains(&fingerprint(problem)))
     }
 
-    /// Describes the failed nodes if the revision is their likely cause. If only one node has failed, that node was
-    /// more likely unplugged. The revision is then blamed only if nodes also fail at other sites, or if no node at any
-    /// site has survived the change.
+    /// Describes the failed nodes if the revision is the likely cause of the failures. If only one node has failed, the
+    /// more likely cause is that the node was unplugged. The revision is then blamed only if nodes also fail at other
+    /// sites, or if no node at any site has survived the change.
     fn describe_node_failures_caused_by_revision(&self, report: &Report, peers: Peers) -> Option<String> {
         let failed = report.details.failed_nodes;
         let circumstance = match failed.suspicious() {

@@ -22,7 +22,7 @@ const HOLD_ID: &str = "hold";
 pub struct Hold {
     /// When the hub was restored.
     pub since_ms: UnixMs,
-    /// The revision of the rollout that was active in the backup, and that the restore canceled.
+    /// The revision of the rollout that was active in the backup. The restore canceled that rollout.
     pub canceled: Option<RevisionId>,
 }
 

@@ -71,7 +71,8 @@ pub enum RolloutError {
         without -stages, or `lictor rollout confirm`"
     )]
     OnHold,
-    /// Undoing the first rollout after a restore would deliver the backup's revision, which no operator has confirmed.
+    /// The first rollout after a restore cannot be undone. An undo would deliver the backup's revision, which no
+    /// operator has confirmed.
     #[error(
         "cannot undo the first rollout after a restore, because the sites would get the backup's revision {0}, which may \
         have been withdrawn since: apply a corrected directory, or review that revision with `lictor fleet show \

@@ -1,8 +1,8 @@
-//! Finds the parts of a revision that no member has tested. An example is a change to kiosk nodes when the members have
-//! only till nodes.
+//! Finds the parts of a revision that no member has tested. For example, a change to kiosk nodes is untested if the
+//! members have only cash register nodes.
 //!
-//! Before a stage gives such a part to several sites, the controller adds a stage with one of those sites. Only online
-//! sites count, so a rollout never waits for nodes that no site has.
+//! If the next stage would deliver an untested part to several sites, the controller first adds a stage with one of
+//! those sites. The controller considers only online sites, so a rollout never waits for nodes that no site has.
 
 use std::collections::BTreeSet;
 use std::fmt;

@@ -153,7 +153,7 @@ pub struct Rollout {
     pub is_filled: bool,
     /// How often an operator has resumed the rollout after it halted.
     pub attempt: u32,
-    /// The number of sites whose bundles differed between the revisions at the start.
+    /// The number of sites whose bundle in `to` differs from their bundle in `from`, counted when the rollout started.
     pub affected: u32,
     /// The event that the rollout is waiting for. Only for display.
     pub activity: Option<Activity>,
@@ -167,8 +167,8 @@ pub struct Rollout {
     pub started_ms: UnixMs,
     /// When the phase or the stage last changed.
     pub changed_ms: UnixMs,
-    /// Whether this rollout resumed the delivery of revisions, which is on hold after a restore of the hub. If so, the
-    /// sites may have been running revisions other than `from`.
+    /// Whether this rollout ended the delivery hold that follows a restore of the hub. If so, the sites may have been
+    /// running revisions other than `from`.
     #[serde(skip_serializing_if = "crate::fleet::trailer::is_default")]
     pub follows_restore: bool,
     /// The changes that do not wait for a maintenance window.

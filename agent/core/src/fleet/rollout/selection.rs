@@ -36,9 +36,9 @@ pub struct SiteFacts {
 /// All admitted sites, by name.
 pub type Sites = BTreeMap<String, SiteFacts>;
 
-/// The maximum number of members of a count-based stage, as a multiple of the stage's size. A site that replaces an
-/// untested member may fail to test the revision too. Without this limit, repeated replacements could spread the
-/// revision through the fleet.
+/// The maximum number of members of a count-based stage, as a multiple of the stage's size. A stage replaces a member
+/// that has not tested the revision, but the replacement may not test the revision either. Without this limit, repeated
+/// replacements could spread the revision through the fleet.
 const MEMBERS_PER_STAGE_SLOT_MAX: usize = 3;
 
 /// The current members of all stages.
@@ -53,8 +53,8 @@ pub(super) struct Membership<'a> {
     pub withdrawn: usize,
     /// The untested part of the revision, if the current stage was added to test such a part.
     pub part: Option<Part>,
-    /// The number of members that do not count toward the size of the current stage. The other counts in this struct
-    /// exclude them. If the current stage was added to test a part, these are the members of earlier stages.
+    /// The number of members that are ignored when the current stage is filled. The other counts in this struct exclude
+    /// these members. A stage that was added to test a part ignores the members of earlier stages.
     pub uncounted: usize,
 }
 
@@ -76,7 +76,8 @@ pub(super) struct Candidates {
     names: Vec<String>,
     /// The same names, for lookups.
     name_set: BTreeSet<String>,
-    /// The parts for the assignments that differ between the revisions. An assignment to all sites has no part.
+    /// One `Part` for each distinct site selector among the shared assignments that differ between the revisions. An
+    /// assignment that selects all sites has no part.
     pub assignments: BTreeSet<Part>,
     /// Whether the new revision has a release that the old one lacks.
     pub has_new_release: bool,
@@ -158,8 +159,8 @@ impl Candidates {
             && site.report.as_deref().is_some_and(|report| !self.runs_stable_revision(report) && !has_refused(report))
     }
 
-    /// The number of members that a stage should have. Members of earlier stages count toward this number, unless they
-    /// are `uncounted`.
+    /// The number of members that a stage should have. This total includes the members of earlier stages, unless the
+    /// stage was added to test a part of the revision.
     fn places(&self, scope: &Scope, members: &Membership<'_>) -> usize {
         match scope {
             _ if members.part.is_some() => 1,

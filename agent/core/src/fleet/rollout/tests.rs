@@ -340,7 +340,7 @@ fn a_site_problem_fails_a_rollout_only_if_it_is_new_and_persistent() {
 }
 
 #[test]
-fn a_new_leader_or_a_pause_restarts_the_wait_time() {
+fn the_wait_time_starts_again_after_a_leader_change_or_a_pause() {
     let mut hub = SimulatedHub::new(4);
     hub.start(1, "1", SHORT_WAIT_POLICY);
     hub.run_for_seconds(9);
@@ -397,7 +397,8 @@ fn a_stage_passes_its_gate_only_if_a_site_has_tested_the_revision() {
     hub.devices.values_mut().for_each(|device| device.breaks_on = Some(2));
     hub.start(2, "ring=0", PolicyText { failures: "5", ..SHORT_WAIT_POLICY });
     hub.run_for_seconds(100);
-    // The revision affects no site of ring 0, so exactly one site outside that ring has tested the revision.
+    // The revision affects no site of ring 0, so the rollout adds a canary stage with one site from outside that ring.
+    // Only that site has run the revision.
     let updated = ["s2", "s3"].into_iter().filter(|name| hub.devices[*name].history.contains(&2)).count();
     assert_eq!((hub.phase_and_stage(), updated), ((Phase::Undone, 1), 1));
 }

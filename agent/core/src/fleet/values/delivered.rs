@@ -17,8 +17,8 @@ struct DeliveredValue {
     value: f64,
 }
 
-/// The latest value of each series that has not ended. The total size is limited to the amount that the hub stores for
-/// one site.
+/// The latest value of each series, except for series that have ended. The total size is limited to the amount that the
+/// hub stores for one site.
 #[derive(Debug, Default)]
 pub(super) struct DeliveredValues {
     values: BTreeMap<Series, DeliveredValue>,
@@ -43,7 +43,8 @@ impl DeliveredValues {
         }
     }
 
-    /// Forgets the values that were stale when the newest value was received, such as those of a removed node.
+    /// Evicts the values that were already stale when the newest value was received, such as the values of a removed
+    /// node.
     pub(super) fn remove_stale(&mut self) {
         let Some(newest) = self.values.values().map(|value| value.received).max() else { return };
         self.values.retain(|_, value| {

@@ -50,7 +50,7 @@ pub struct Sampling {
 /// What a node sends to its leader.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct NodeValues {
-    /// One sampling for each interval that has values to send.
+    /// One sampling for each distinct sampling interval that has values to send.
     pub samplings: Vec<Sampling>,
     /// The number of selected values that exceeded a limit.
     pub dropped: u32,

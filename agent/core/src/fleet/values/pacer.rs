@@ -30,8 +30,8 @@ pub struct Pacer {
     /// The average time between two batches.
     period: Duration,
     bytes_per_month: u64,
-    /// The time up to which batches have used the schedule. Each batch that empties the backlog adds one `period` to
-    /// this time, or to the current time if that is later.
+    /// The time up to which the sent batches have used up the send schedule. Each batch that empties the backlog sets
+    /// this field to `max(field, now) + period`.
     batches_scheduled_until: Instant,
     /// The time at which the budget, which accrues at a constant rate, will cover all bytes sent so far.
     bytes_paid_until: Instant,

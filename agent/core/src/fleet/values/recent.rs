@@ -27,8 +27,8 @@ const SILENT_RETENTION_MS: u64 = 24 * HOUR_MS;
 const VALUE_FRESHNESS_INTERVALS: u64 = 3;
 const VALUE_FRESHNESS_MARGIN_MS: u64 = 10_000;
 
-/// How much earlier the time of a sampling may be than the time of the site's previous sampling. The tolerance allows
-/// for varying network delays, and for clock differences between hub servers.
+/// How far the time of a sampling may lag behind the time of the site's previous sampling. The tolerance allows for
+/// varying network delays, and for clock differences between hub servers.
 const TIME_TOLERANCE_MS: u64 = 60_000;
 
 /// The memory that each site may use while `site_count` sites have values. Equal shares keep one site from displacing
@@ -68,7 +68,7 @@ impl History {
 /// The values of one sampling, with the hub's time for them.
 #[derive(Clone, Debug, PartialEq)]
 pub struct TimedValues {
-    /// When the values were taken. The times of one site increase strictly.
+    /// When the values were measured. For each site, these timestamps are strictly increasing.
     pub time_ms: UnixMs,
     /// The values. `None` ends a series.
     pub values: BTreeMap<Series, Option<f64>>,
@@ -118,8 +118,9 @@ pub struct SeriesView {
 }
 
 impl RecentValues {
-    /// Adds a batch from the site's process `instance`. `pause_s` is how long the site pauses after this batch. Returns
-    /// the samplings that were not known yet. The caller must then call [`RecentValues::trim`].
+    /// Adds a batch from a site. `instance` is the ID of the sending process, and `pause_s` is how long the site pauses
+    /// after this batch. Returns the samplings that were not known yet. The caller must then call
+    /// [`RecentValues::trim`].
     pub fn record(&mut self, instance: u64, batch: Batch, pause_s: u32, now_ms: UnixMs) -> Vec<TimedValues> {
         self.clear_if_clock_set_back(now_ms);
         if self.progress.instance != instance {

@@ -9,8 +9,8 @@ use crate::backoff::Backoff;
 use crate::fleet::Labels;
 use crate::state::tables::UnixMs;
 
-/// The size limit of the queue. At this size, the oldest samples are dropped from the sites that use more than an equal
-/// share of the queue.
+/// The size limit of the queue. At this size, each site that uses more than an equal share of the queue can lose its
+/// oldest samples.
 const QUEUE_BYTES_MAX: usize = 64 << 20;
 
 /// A request is full once it has this size before compression.
@@ -115,9 +115,9 @@ pub struct WriteQueue {
     sites: BTreeMap<String, SiteQueue>,
     /// The time of each site's oldest entry. A site is omitted while another hub server has older samples of that site.
     oldest: BTreeSet<(UnixMs, String)>,
-    /// The time of each site's oldest sample in the unfinished request.
+    /// The time of each site's oldest sample in the request that is in flight.
     in_flight: BTreeMap<String, UnixMs>,
-    /// For each other hub server, the [`WriteQueue::oldest_unwritten_ms`] of its sites.
+    /// For each other hub server, the [`WriteQueue::oldest_unwritten_ms`] value of each site in that server's queue.
     siblings: BTreeMap<u64, BTreeMap<String, UnixMs>>,
     bytes: usize,
     counts: WriteCounts,
@@ -244,7 +244,7 @@ pub struct Attempts {
 }
 
 impl Attempts {
-    /// Judges an attempt. `status` is `None` if there was no response.
+    /// Decides what to do with the request after an attempt to send it. `status` is `None` if there was no response.
     pub fn judge(&mut self, status: Option<u16>, retry_after: Option<Duration>) -> Verdict {
         self.internal_errors += u32::from(status == Some(500));
         match status {

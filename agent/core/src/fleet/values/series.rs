@@ -21,7 +21,8 @@ const EXPORTED_NAME_PREFIX: &str = "lictor_check_";
 /// The label that holds the site's name. It is also the prefix for the site's registry labels, as in `site_ring`.
 const SITE_LABEL: &str = "site";
 
-/// A metric name with its labels. A series cannot have a label that the hub or Prometheus adds. Cheap to clone.
+/// A metric name with its labels. Label names that the hub or Prometheus adds are reserved, so a series cannot use
+/// them. Cheap to clone.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String")]
 pub struct Series(Arc<str>);

@@ -70,7 +70,7 @@ fn reserved_and_repeated_labels_are_renamed() {
 }
 
 #[test]
-fn a_received_series_cannot_have_reserved_repeated_or_malformed_labels() {
+fn a_received_series_is_rejected_if_a_label_is_reserved_or_repeated_or_malformed() {
     let too_long = "a".repeat(513);
     let texts = ["", "a b", "a\0site\0x", "a\0site_ring\0x", "a\0__name__\0up", "a\0b\0x\0b\0y", "a\0b", "a\0b\0x\ny"];
     for text in texts.into_iter().chain([too_long.as_str()]) {
@@ -138,7 +138,7 @@ fn a_full_backlog_drops_its_oldest_values_and_sends_the_rest_in_order() {
 }
 
 #[test]
-fn a_restarted_hub_gets_the_latest_value_of_each_current_series_with_its_age() {
+fn a_restarted_hub_gets_the_latest_value_and_its_age_for_each_current_series() {
     let mut backlog = Backlog::default();
     backlog.push(node_values(&[("stale", Some(1.0))]), None, at(0));
     backlog.push(node_values(&[("a", Some(1.0)), ("b", Some(1.0)), ("ended", Some(1.0))]), None, at(700));
@@ -254,7 +254,7 @@ proptest! {
 }
 
 #[test]
-fn the_hub_derives_sample_timestamps_from_their_age_and_ignores_duplicates() {
+fn the_hub_derives_the_timestamp_of_a_sample_from_its_age_and_ignores_duplicates() {
     let mut values = RecentValues::default();
     let accepted = values.record(7, batch(1, 90_000, &[("a", Some(1.0))]), 0, NOW_MS);
     assert_eq!(accepted.iter().map(|timed| timed.time_ms).collect::<Vec<_>>(), [NOW_MS - 90_000]);
@@ -389,7 +389,7 @@ fn samples_are_sent_in_order_when_a_site_moves_between_servers() {
 }
 
 #[test]
-fn a_server_delays_only_the_samples_of_a_moved_site_and_only_while_the_other_server_is_reachable() {
+fn a_server_delays_only_the_samples_of_a_moved_site_and_does_not_wait_for_an_unreachable_server() {
     let mut queue = WriteQueue::default();
     queue.set_sibling_progress(7, "moved", Some(NOW_MS - 1));
     queue.push("moved", &Labels::new(), &timed(NOW_MS, 1));

@@ -18,8 +18,8 @@ pub const BATCH_BYTES_MAX: usize = 512 << 10;
 /// The maximum total `Series::cost_bytes` of the series in one batch.
 const BATCH_SERIES_BYTES_MAX: usize = FULL_BATCH_SERIES_BYTES + 2 * NODE_SERIES_BYTES_MAX;
 
-/// The maximum number of values in one batch. The limit allows for the largest sampling to be added to a batch that is
-/// almost full.
+/// The maximum number of values in one batch. The limit is high enough that even the largest sampling fits into a batch
+/// that is almost full.
 const BATCH_VALUES_MAX: usize = 3 * FULL_BATCH_VALUES;
 
 /// The limit on the total `Series::cost_bytes` of the series that have a number on one stream. At this limit, the site
@@ -32,8 +32,8 @@ const NUMBERED_SERIES_BYTES_MAX: usize = 256 << 10;
 pub struct OpenValueStream {
     /// A random ID of the sending process, whose backlog assigns the sequence numbers.
     pub values_instance: u64,
-    /// The highest sequence number that the hub has acknowledged. The hub excludes the samplings up to this number from
-    /// Prometheus remote write.
+    /// The highest sequence number that the hub has acknowledged. If the site resends samplings up to this number, the
+    /// hub does not forward them by Prometheus remote write.
     #[serde(default)]
     pub acknowledged_sequence: u64,
 }

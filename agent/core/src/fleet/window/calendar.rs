@@ -1,7 +1,7 @@
 //! Evaluates the maintenance windows of a site in that site's time zone.
 //!
-//! The time zone database is part of the binary. All servers of one version therefore agree, also on a host without
-//! `/usr/share/zoneinfo`.
+//! The time zone database is part of the binary. All servers of one version therefore evaluate a window the same way,
+//! even on a host without `/usr/share/zoneinfo`.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -61,7 +61,7 @@ pub struct WindowWait {
 }
 
 impl WindowWait {
-    /// Summarizes closed windows by their opening times. Returns `None` if there is no window.
+    /// Summarizes closed windows, given the opening time of each window. Returns `None` if `openings` is empty.
     pub fn of(openings: impl IntoIterator<Item = Option<UnixMs>>) -> Option<WindowWait> {
         let mut wait = WindowWait::default();
         for opens_ms in openings {

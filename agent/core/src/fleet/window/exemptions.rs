@@ -18,14 +18,14 @@ const UNDONE_REVISIONS_MAX: usize = 32;
 pub struct Exemptions {
     /// Whether an operator has declared the rollout an emergency.
     pub is_emergency: bool,
-    /// Whether the rollout's previous revision became stable through an emergency rollout.
+    /// Whether the rollout's `from` revision became stable through an emergency rollout.
     pub(super) follows_emergency: bool,
     /// The revisions of earlier rollouts that were undone, oldest first.
     undone: Vec<RevisionId>,
 }
 
 /// The exemption that is stored with a site when its labels are changed in an emergency. The exemption applies only to
-/// the site's target revision at that time, and not to later rollouts.
+/// the revision that was the site's target at the time of the relabeling, and not to later rollouts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct EmergencyRelabeling {
@@ -42,7 +42,7 @@ impl EmergencyRelabeling {
 }
 
 impl Rollout {
-    /// Returns the exemptions of the rollout that follows this one and rolls out `revision`.
+    /// Returns the exemptions for a new rollout of `revision` that follows this rollout.
     pub fn next_rollout_exemptions(&self, revision: RevisionId, is_emergency: bool) -> Exemptions {
         let (was_undone, exemptions) = (self.phase == Phase::Undone, &self.exemptions);
         let mut undone: Vec<RevisionId> = self.undone_revisions().filter(|undone| *undone != revision).collect();

@@ -64,7 +64,8 @@ impl RestartRules {
         RestartRules { rollout, is_delivering: state.delivery_hold().is_none(), releases }
     }
 
-    /// Returns which nodes of a site may restart for the releases in `revision`, which is the site's applied revision.
+    /// Returns which nodes of a site may restart to run a new release. `revision` is the site's applied revision, which
+    /// assigns the releases.
     pub fn permission(&self, name: &str, site: &Site, revision: RevisionId, now_ms: UnixMs) -> RestartPermission {
         let rollout = &self.rollout;
         let is_new = site.device.as_ref().is_some_and(|device| {
@@ -84,8 +85,8 @@ impl RestartRules {
     }
 
     /// Whether a site is waiting for its maintenance window so that it can restart nodes. This requires three
-    /// conditions: the applied revision assigns a release to the site, the revision has not reached all nodes, and not
-    /// all nodes are permitted to restart.
+    /// conditions: the applied revision assigns a release to the site, the site has not converged on that revision yet,
+    /// and the site's restart permission is not `All`.
     pub fn waits_to_restart(&self, name: &str, site: &Site, report: &Report, now_ms: UnixMs) -> bool {
         let applied = match report.applied {
             id if id == self.rollout.to => &self.releases.to,
@@ -116,9 +117,9 @@ impl RestartRules {
 impl ReleaseHistory {
     fn load(state: &State, rollout: &Rollout) -> ReleaseHistory {
         let load = |id: RevisionId| state.revision(id).map(retain_release_items);
-        // In a revision's header, `base` names the revision that was replaced when this revision was first rolled out.
-        // `base` is not updated if the fleet later returns to this revision. Use `base` only if such a return can be
-        // ruled out.
+        // In a revision's header, `base` names the revision that it replaced in its first rollout. `base` is not
+        // updated if the fleet later returns to the revision. Use the `base` of `rollout.from` only if such a return
+        // can be ruled out.
         let is_undone = |id: RevisionId| rollout.undone_revisions().any(|undone| undone == id);
         let is_base_known = rollout.from < rollout.to && (rollout.from + 1..rollout.to).all(is_undone);
         let emergency =
@@ -190,7 +191,7 @@ mod tests {
             self.state.rollout_head().unwrap_or_default().stable
         }
 
-        /// Rolls out a revision with a new price for all sites, and with this release for the shop.
+        /// Rolls out a revision that changes the key `price` on all sites, and assigns `release` to the shop.
         fn apply(&mut self, release: &str, is_emergency: bool) {
             self.newest += 1;
             let (key, price) = (Part::Agent.key(), assignment("*", "price", &self.newest.to_string()));
@@ -266,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn an_ordinary_release_waits_unless_it_is_expedited_or_undone() {
+    fn an_ordinary_release_permits_no_restart_unless_the_rollout_is_expedited_or_undone() {
         let mut hub = Hub::new();
         hub.apply("b", false);
         assert_eq!(hub.permissions(2), [Nobody; 2]);

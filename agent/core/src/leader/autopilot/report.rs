@@ -24,7 +24,7 @@ pub struct ServerReport {
 pub struct Report {
     /// Whether every server is healthy.
     pub healthy: bool,
-    /// The number of healthy voters that can fail without losing quorum.
+    /// How many healthy voters the cluster can lose and still have a quorum.
     pub failure_tolerance: usize,
     /// The servers, in Raft membership order.
     pub servers: Vec<ServerReport>,

@@ -302,7 +302,7 @@ fn one_unhealthy_server_makes_the_cluster_unhealthy() {
 }
 
 #[test]
-fn non_voters_count_for_health_but_not_for_failure_tolerance() {
+fn a_failed_non_voter_makes_the_cluster_unhealthy() {
     let pool = [gossip_server(1, Presence::Alive), gossip_server(2, Presence::Failed)];
     let report = leader_report(instant_at(5), &pool, &[peer(1, true), peer(2, false)]);
     assert_eq!((report.healthy, report.failure_tolerance), (false, 0));

@@ -57,7 +57,7 @@ fn a_service_is_not_withdrawn_if_it_is_already_critical_in_the_catalog() {
 }
 
 #[test]
-fn a_service_and_its_alias_are_not_withdrawn_before_the_first_check_result() {
+fn a_service_and_its_alias_are_not_withdrawn_while_a_new_check_awaits_its_first_result() {
     let mut world = world_with_deleted_token(Passing);
     world.denied_tokens.clear();
     register(&mut world, "proxy", "old", vec![alias_check_spec("alias", "", "web")]);
@@ -82,7 +82,7 @@ fn a_denied_withdrawal_is_retried_at_the_next_full_sync() {
 }
 
 #[test]
-fn the_agent_token_can_update_a_node_check_but_is_not_used_to_create_it() {
+fn the_agent_token_is_used_to_update_existing_node_checks_but_not_to_create_new_checks() {
     let mut world = World::new();
     let with_token = |id| CheckSpec { token: "old".into(), ..ttl_check_spec(id, 100_000) };
     world.add_check(with_token("disk"));

@@ -50,7 +50,7 @@ fn a_persisted_check_stays_registered_but_fails_if_the_policy_forbids_it() {
 }
 
 #[test]
-fn a_container_cannot_replace_another_service() {
+fn a_container_cannot_replace_a_service_that_belongs_to_no_container() {
     let mut world = World::new();
     world.add_service("db", Vec::new());
     let mut register = |id: &str| {

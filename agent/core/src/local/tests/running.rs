@@ -86,7 +86,7 @@ fn reregistering_an_unchanged_check_keeps_its_schedule() {
 }
 
 #[test]
-fn a_new_check_output_is_synced_after_a_delay_but_a_new_status_is_synced_immediately() {
+fn a_change_in_check_output_is_synced_after_a_delay_unless_the_status_also_changes() {
     let mut world = World::new();
     world.add_check(ttl_check_spec("c", 10_000));
     world.update_ttl_check("c", Passing, "one");

@@ -285,8 +285,8 @@ fn the_sync_delay_grows_when_the_catalog_is_repeatedly_changed_externally() {
         }
         world.advance_time(SECOND);
     }
-    // Divide by 2, because each repair writes a node and a service. Regardless of the backoff, a full sync runs every 1
-    // to 2 minutes.
+    // Divide by 2, because each repair makes 2 writes: the node and the service. The expected count includes the
+    // periodic full sync, which runs every 1 to 2 minutes regardless of the backoff.
     let times = (world.writes.len() - before) / 2;
     assert!((8..=18).contains(&times), "{times} times in ten minutes");
 }

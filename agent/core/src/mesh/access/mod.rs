@@ -153,8 +153,8 @@ impl EntryRules {
         own.chain(permissions.filter_map(|permission| permission.jwt.as_ref())).flat_map(JwtRequirement::providers)
     }
 
-    /// Returns the rule of the matching source with the highest precedence. At equal precedence, the stricter rule
-    /// wins.
+    /// Returns the rule of the highest-precedence intention that matches the source. At equal precedence, the stricter
+    /// rule wins.
     fn best_match(&self, source: &NamespacedName, peer: &str) -> Option<&Rule> {
         let matching = self.sources.iter().filter(|one| {
             one.intention.source.covers(source)

@@ -35,8 +35,8 @@ impl RequestHead for Request<'_> {
     }
 }
 
-/// Returns a state with these entries. They are stored without validation, as an earlier version could have stored
-/// them.
+/// Returns a state that contains these config entries. The entries are stored without validation, to simulate entries
+/// that an earlier version stored.
 fn state_with_entries(entries: &[Value]) -> State {
     let mut trial = StateHarness::new();
     let put = |entry| Entry::read(entry).expect("a well-formed entry").put(None);
@@ -208,7 +208,7 @@ fn a_connection_is_allowed_only_if_the_authorize_endpoint_would_allow_it() {
 }
 
 #[test]
-fn a_jwt_is_accepted_only_if_it_is_signed_and_unexpired_and_has_the_required_claims() {
+fn a_jwt_is_rejected_if_its_signature_or_claims_are_invalid() {
     let entries = [
         jwt_provider_entry(json!({"Issuer": "us", "Audiences": ["db"]})),
         intentions_requiring_jwt(json!([{"Path": ["perms", "roles"], "Value": "admin"}])),

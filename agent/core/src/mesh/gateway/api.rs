@@ -246,7 +246,7 @@ fn why_unbound(parent: &Reference<'_>, route: &Route<'_>, gateway: Option<&Entry
     Some(format!("the route selects no listener of {name:?} with {missing}"))
 }
 
-/// Reports the listeners on which an older `tcp-route` takes precedence over `entry`.
+/// Returns a warning for each listener on which an older `tcp-route` takes precedence over `entry`.
 pub(in crate::mesh) fn shadowed_listener_warnings(entry: &Entry, state: &State) -> Vec<String> {
     let (view, others, mut warnings) =
         (entry.to_api_json(), Vec::from_iter(state.config_entries_as_json(Kind::TcpRoute)), Vec::new());

@@ -19,8 +19,8 @@ pub(super) const JWT_UNSUPPORTED_MESSAGE: &str =
 pub(super) fn compile_route_rules(written: &[HttpRule<'_>]) -> Result<Vec<Rule>, ValidationError> {
     let mut rules = Vec::new();
     for (place, fields) in written.iter().enumerate() {
-        // Build a policy for an empty service only to validate the rule's filters. Otherwise the filters of a rule
-        // without services would not be validated.
+        // Validate the rule's filters by building a policy for an empty placeholder service and discarding the result.
+        // Otherwise the filters of a rule without services would not be validated.
         build_route_policy(fields, &HttpService::default()).within(format_args!("Rules[{place}]: "))?;
         let services = fields.services.iter().enumerate();
         let backends = services

@@ -129,9 +129,9 @@ impl State {
         links
     }
 
-    /// Looks up a gateway's entry by name. Like ACLs, the lookup ignores the case of ASCII letters only. A lookup by
-    /// entry ID is not enough, because IDs also ignore the case of non-ASCII letters. It could return an entry that
-    /// ACLs consider to have a different name.
+    /// Looks up a gateway's entry by name. The lookup ignores case only for ASCII letters, as ACLs do. Entry IDs also
+    /// ignore case for non-ASCII letters, so a lookup by ID alone could return an entry whose name, according to ACLs,
+    /// differs from `name`.
     pub(super) fn gateway_entry(&self, kind: Kind, name: &str) -> Option<Entry> {
         Entry::find(self, kind, name).filter(|entry| entry.name.eq_ignore_ascii_case(name))
     }

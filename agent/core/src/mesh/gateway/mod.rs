@@ -2,8 +2,8 @@
 //!
 //! A server collects the config entries of one gateway in a [`Snapshot`]. The agent compiles the snapshot into
 //! [`Listener`]s. The same `Listener` type represents the listeners of both `ingress-gateway` and `api-gateway`
-//! entries, including their routes. A gateway's [`Link`]s name its services; the catalog and terminating gateways use
-//! these links.
+//! entries, including their routes. Each [`Link`] associates a gateway with one of its services. The catalog and
+//! terminating gateways both use these links.
 
 mod api;
 mod http_route;

@@ -9,7 +9,7 @@ use crate::mesh::entry::string_field_of;
 use crate::mesh::routing::host_name;
 use crate::state::tables::Index;
 
-/// A route of either kind. The fields of the other kind are empty.
+/// An `http-route` or `tcp-route` entry. The fields that do not apply to the entry's kind are empty.
 #[derive(Default)]
 pub(super) struct Route<'a> {
     pub name: &'a str,

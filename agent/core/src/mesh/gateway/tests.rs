@@ -139,7 +139,7 @@ fn an_api_gateway_uses_the_most_specific_route_rule_for_the_requested_host() {
 }
 
 #[test]
-fn an_invalid_or_unenforceable_entry_is_rejected_with_the_field_name() {
+fn an_invalid_or_unenforceable_entry_is_rejected_with_an_error_that_names_the_field() {
     let jwt = json!({"JWT": {"Providers": [{"Name": "idp"}]}});
     let listener =
         |field: &str, value: Value| gateway(Kind::ApiGateway, json!({"Name": "a", "Port": 80, field: value}));
@@ -203,7 +203,7 @@ fn a_private_key_is_sent_only_to_the_gateway_that_references_its_certificate() {
 }
 
 #[test]
-fn an_entry_requires_the_gateways_feature_level_only_if_it_uses_a_newer_feature() {
+fn only_entries_with_newer_features_require_the_feature_level_for_gateways() {
     let mesh = |http: Value| json!({"Kind": "mesh", "HTTP": http});
     for (entry, level) in [
         (gateway(Kind::IngressGateway, Value::Null), crate::level::MESH),

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::{Outcome, RetryPolicy};
 
-/// How many unreachable instances of a destination are tried before the proxy fails over to the next destination.
+/// After this many instances of a destination have been unreachable, the proxy fails over to the next destination.
 const TRIES_BEFORE_FAILOVER: usize = 3;
 
 /// An instance of one of a route table's destinations.
@@ -37,7 +37,7 @@ pub struct AttemptHistory {
 }
 
 impl AttemptHistory {
-    /// Whether no instance has failed yet.
+    /// Whether the history has no failed instances.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.unreachable.is_empty() && self.avoided.is_empty()
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_request_is_retried_on_an_untried_instance_first_until_the_retry_limit() {
+    fn retries_prefer_untried_instances_and_stop_at_the_retry_limit() {
         let policy = RetryPolicy::new(&Field::decode(&json!({"NumRetries": 2, "RetryOnStatusCodes": [503]})));
         let mut history = AttemptHistory::default();
         for (id, remaining) in [(1, vec![2]), (2, vec![1, 2])] {

@@ -25,7 +25,8 @@ enum Policy {
     /// Selects the least busy of this many randomly chosen instances.
     LeastRequest(usize),
     /// The policies `ring_hash` and `maglev`. Both are implemented as rendezvous hashing, which needs no lookup table.
-    /// When the set of instances changes, it moves no more keys between instances than the original algorithms do.
+    /// When the set of instances changes, rendezvous hashing reassigns no more keys than a real ring hash or Maglev
+    /// would.
     Hash(Vec<HashPolicy>),
 }
 
@@ -131,8 +132,8 @@ impl LoadBalancer {
             (Policy::RoundRobin, _) => pick_candidate_by_weight(candidates, draw.turn.wrapping_mul(GOLDEN_RATIO_STEP)),
             (Policy::LeastRequest(choices), _) => {
                 let start = pick_candidate_by_weight(candidates, draw.random)?;
-                // Draw the remaining choices without repetition from the candidates other than `start`, so that an
-                // instance is never compared with itself.
+                // Draw the remaining choices from the candidates other than `start`. Draw each candidate at most once,
+                // so that an instance is never compared with itself.
                 let others = candidates.len() - 1;
                 let offset = mix_bits(draw.random) as usize % others.max(1);
                 let rest = (0..others.min(choices - 1)).map(|step| start + 1 + (offset + step) % others);

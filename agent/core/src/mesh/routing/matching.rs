@@ -132,8 +132,8 @@ impl HeaderMatch {
         })
     }
 
-    /// Whether a header's value satisfies the condition. The host header is compared case-insensitively, both with and
-    /// without its port and final dot.
+    /// Whether a header's value satisfies the condition. The host header is compared case-insensitively, and in two
+    /// forms: as sent, and without its port and final dot.
     fn accepts_header(&self, value: Option<&str>, splits_values: bool) -> bool {
         match value {
             Some(host) if matches!(self.name.as_str(), "host" | ":authority") => {

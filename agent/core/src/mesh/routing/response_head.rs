@@ -32,7 +32,8 @@ pub enum ResponseHeadError {
 /// Repairs the head of one response, and of the interim (1xx) responses before it.
 #[derive(Debug)]
 pub struct ResponseHeadRepairer {
-    /// The number of bytes left before the heads, taken together, reach the size limit.
+    /// The number of bytes that may still arrive before the combined size of the interim and final heads reaches the
+    /// limit.
     bytes_left: usize,
     /// The start of an incomplete line.
     line: Vec<u8>,
@@ -49,7 +50,7 @@ struct RepairedHead {
     has_repaired_framing: bool,
 }
 
-/// The kind of line that a folded line would continue.
+/// The kind of the previous line. A folded line continues the previous line.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum LastLine {
     #[default]

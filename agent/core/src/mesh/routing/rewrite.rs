@@ -38,8 +38,8 @@ impl PrefixMapping {
         PrefixMapping { public: format!("{}{rest}", earlier.public), internal: self.internal.clone() }
     }
 
-    /// Whether a URL from the service already has the public prefix. If the URL matches both the public and the
-    /// internal prefix, the longer prefix decides.
+    /// Whether a URL that the service returned already has the public prefix. If the URL matches both the public and
+    /// the internal prefix, the longer prefix decides.
     #[must_use]
     pub fn is_public_url(&self, url: &str, host: &str) -> bool {
         let has = |prefix: &str| {
@@ -48,8 +48,9 @@ impl PrefixMapping {
         has(&self.public) && (self.public.len() >= self.internal.len() || !has(&self.internal))
     }
 
-    /// Translates a URL from the service for a client that asked for `host`. Returns `None` if the URL needs no change:
-    /// it is relative, names another host, lies outside the service's prefix, or already has the public prefix.
+    /// Translates a URL that the service returned into the URL for the client. `host` is the host that the client
+    /// requested. Returns `None` if the URL needs no change: it is relative, names another host, lies outside the
+    /// service's prefix, or already has the public prefix.
     #[must_use]
     pub fn public_url(&self, url: &str, host: &str) -> Option<String> {
         let (origin, target) = split_origin(url, host)?;

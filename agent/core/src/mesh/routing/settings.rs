@@ -113,7 +113,7 @@ pub struct ExposedPath {
 }
 
 impl ExposedPath {
-    /// Reads the `Paths` of an `Expose` block. An incomplete path is not exposed.
+    /// Reads the `Paths` of an `Expose` block. An item of `Paths` is skipped if a required field is missing or invalid.
     #[must_use]
     pub fn read_all(expose: &Value) -> Vec<ExposedPath> {
         values_at_path(expose, "Paths").into_iter().filter_map(ExposedPath::read).collect()

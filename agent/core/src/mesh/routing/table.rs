@@ -22,8 +22,8 @@ pub struct RouteTable {
     routes: Vec<Route>,
 }
 
-/// One route of the table. An invalid part of the route is stored as an error, and requests that reach this part fail.
-/// Skipping the part would send those requests to the wrong service.
+/// One route of the table. If the route's conditions or policy are invalid, the field stores the error, and requests
+/// that reach the invalid part fail. Skipping the invalid part would send those requests to the wrong service.
 #[derive(Clone, Debug)]
 struct Route {
     conditions: Result<RequestMatch, ValidationError>,

@@ -75,7 +75,7 @@ fn a_request_matches_only_if_it_meets_every_route_condition() {
 }
 
 #[test]
-fn a_request_is_routed_through_the_router_the_splitters_and_the_resolver() {
+fn a_request_is_routed_according_to_the_config_entries_of_the_discovery_chain() {
     let set = |name: &str| json!({"set": {name: "1"}});
     let table = compile_route_table(&[
         json!({"Kind": "service-router", "Name": "web", "Routes": [{

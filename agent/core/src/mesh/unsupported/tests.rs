@@ -51,7 +51,7 @@ fn every_config_entry_field_is_listed_as_implemented_inspected_or_safe_to_ignore
 }
 
 #[test]
-fn an_unenforceable_restriction_is_rejected_with_the_field_name() {
+fn an_unenforceable_restriction_is_rejected_with_an_error_that_names_the_field() {
     for (kind, field, value) in [
         ("service-defaults", "RateLimits", json!({"instance_level": {"requests_per_second": 5}})),
         ("service-defaults", "EnvoyExtensions", json!([{"name": "builtin/ext-authz"}])),

@@ -88,7 +88,7 @@ fn every_variant_needs_a_trusted_signature() {
 }
 
 #[test]
-fn changing_the_component_or_any_signed_field_of_a_variant_invalidates_the_signature() {
+fn a_signature_becomes_invalid_if_the_component_or_a_signed_variant_field_is_changed() {
     let changes: [fn(&mut Manifest); 4] = [
         |manifest| manifest.component = Digest::of(b"another component"),
         |manifest| manifest.variants[0].engine = engine(49),

@@ -11,7 +11,7 @@ use super::{Bound, DEPTH_MAX, Rule, SCHEMA_WEIGHT_MAX, SchemaError, TEXT_BYTES_M
 /// The maximum size of a compiled pattern, in bytes.
 const PATTERN_BYTES_MAX: usize = 256 << 10;
 /// The amount that each pattern adds to a schema's weight. The weight limit therefore allows at most 64 patterns, which
-/// take up to 16 MiB.
+/// together use at most 16 MiB when compiled.
 const PATTERN_WEIGHT: usize = 16;
 
 pub(super) fn parse(text: &str) -> Result<Rule, SchemaError> {

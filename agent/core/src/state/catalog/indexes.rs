@@ -128,9 +128,8 @@ impl State {
         Some(old)
     }
 
-    /// Makes an instance share the memory for its tags and metadata with the service's adjacent instances in the table,
-    /// if the values are equal. Interning would need a pool of values that must be cleaned up; this approach needs no
-    /// pool.
+    /// Lets `service` reuse the tag and metadata allocations of its neighbors in the service's instance table, if the
+    /// values are equal. Unlike interning, this approach needs no pool of values that must be cleaned up.
     fn share_tags_and_meta_with_neighbors(&self, name: &ServiceName, service: &mut Service) {
         let Some(instances) = self.instances.get(name) else { return };
         for neighbor in instances.neighbors_of(&*service).into_iter().flatten() {

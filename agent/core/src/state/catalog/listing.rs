@@ -1,9 +1,9 @@
 //! Selects and orders the results of catalog and health queries: `tag`, `node-meta`, `passing`, `filter` and `near`.
 //!
-//! Each returned index covers every change that could affect the list.
+//! The index that a query returns advances with every change that could affect the query's result.
 //!
-//! ACLs are applied before the selection criteria. Otherwise the response header that reports ACL-filtered results
-//! would reveal whether a hidden record matches the criteria.
+//! ACLs are applied before the selection criteria. A response header reports whether ACLs removed any results. If the
+//! criteria were applied first, that header would reveal whether a hidden record matches them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -137,8 +137,8 @@ impl Listing<'_> {
         self.select_health(found, &[])
     }
 
-    /// Returns the mesh-capable instances of a service if the token may read that service. Listing a proxy thus
-    /// requires read access to the proxy's destination service.
+    /// Returns the mesh-capable instances of a service if the token may read that service. To list a proxy, a token
+    /// therefore needs read access to the proxy's destination service.
     fn readable_mesh_instances(&self, state: &State, service: &str) -> Vec<HealthInstance> {
         if self.can_read_service(service) { state.mesh_instances(service) } else { Vec::new() }
     }

@@ -48,8 +48,8 @@ pub const SERVER_SERVICE: &str = "consul";
 /// The type of a check whose status is derived from a session.
 pub const SESSION_CHECK_TYPE: &str = "session";
 
-/// The known check types. The status of such a check is updated by an agent, by the servers, by the client that
-/// registered the check, or by one of Consul's controllers for Kubernetes and ECS.
+/// The known check types. Depending on the type, a check's status is updated by an agent, by the servers, by the client
+/// that registered the check, or by one of Consul's controllers for Kubernetes and ECS.
 pub const KNOWN_CHECK_TYPES: [&str; 16] = [
     "",
     "alias",

@@ -120,9 +120,10 @@ impl State {
 
     /// Returns a node with its instances, sorted by ID. Topic: `NodeServices`.
     ///
-    /// The returned index is the lower of the node's index and `State::instances_index`. Both indexes advance when the
-    /// result changes, so neither is lower than the index of the result's last change. Each index also advances for
-    /// unrelated changes: the node's index when a check changes, and `instances_index` when another node changes.
+    /// The returned index is the minimum of two indexes: the node's index and `State::instances_index`. Both advance
+    /// when the query result changes, so the minimum never misses a change. Each of the two also advances for unrelated
+    /// changes: the node's index advances when a check changes, and `instances_index` advances when another node
+    /// changes.
     pub fn node_services(&self, name_or_id: &str) -> QueryResult<Option<(Arc<Node>, Vec<Arc<Service>>)>> {
         let QueryResult { index, value } = self.node(name_or_id);
         let value = value.map(|node| {
@@ -189,8 +190,9 @@ impl State {
             .collect()
     }
 
-    /// Returns the index for queries about one node. For a lookup by ID, the result is at least the index at which any
-    /// node name or node ID was last removed. Without this lower bound, the result could decrease.
+    /// Returns the index for queries about one node. For a lookup by ID, the returned index is at least the index of
+    /// the most recent removal of any node name or node ID. Without this lower bound, the returned index could
+    /// decrease.
     fn node_index(&self, name_or_id: &str) -> Index {
         let folded = fold_name(name_or_id);
         let index = match self.node_indexes.get(&folded) {

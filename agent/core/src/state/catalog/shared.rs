@@ -1,7 +1,8 @@
 //! A field value that several records share.
 //!
-//! The instances of a service usually have the same tags and metadata, a check repeats the tags of its instance, and
-//! most checks have no definition. Stored separately, these fields would take most of the catalog's memory.
+//! The instances of a service usually have the same tags and metadata, a check has the same tags as its instance, and
+//! most checks have an empty definition. If each record stored its own copy of these fields, the copies would take most
+//! of the catalog's memory.
 
 use std::collections::BTreeMap;
 use std::fmt;

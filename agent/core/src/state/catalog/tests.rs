@@ -54,7 +54,7 @@ fn updating_a_node_keeps_its_create_index() {
 }
 
 #[test]
-fn registering_with_skip_node_update_keeps_an_existing_node_but_adds_a_missing_node() {
+fn the_skip_node_update_flag_keeps_an_existing_node_unchanged_but_adds_a_missing_node() {
     let mut trial = two_node_catalog();
     for name in ["n1", "n3"] {
         trial.register_successfully(Register {

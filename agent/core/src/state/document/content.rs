@@ -7,8 +7,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// A document's body: the fields of `T`, plus unknown fields, which are preserved when the body is written back. A
-/// nested object that may gain fields is itself a `Content`.
+/// A document's body: the fields of `T`, plus any unknown fields. The unknown fields are preserved when the body is
+/// written back. If a later version may add fields to a nested object, that object is also wrapped in a `Content`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Content<T> {
     /// The fields that this version knows.

@@ -40,7 +40,7 @@ impl State {
         }
     }
 
-    /// Drops the directories that have not changed since the last reaped tombstone.
+    /// Drops the entry of each directory whose last change is not newer than the last reaped tombstone.
     pub(super) fn reap_directories(&mut self) {
         let old = self.kv_directories.iter().filter(|(_, newest)| **newest <= self.indexes.tombstones_reaped);
         for directory in old.map(|(directory, _)| directory.clone()).collect::<Vec<_>>() {

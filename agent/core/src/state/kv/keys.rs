@@ -185,7 +185,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn listed_keys_and_the_index_of_a_prefix_are_the_same_as_in_a_full_scan(
+        fn key_listing_and_prefix_index_lookup_give_the_same_results_as_a_full_scan(
             written in prop::collection::btree_map("[a/0\u{d7ff}\u{10ffff}]{1,6}", 1..500u64, 0..200),
             prefix in "a?/{0,4}",
             separator in "[a/\u{d7ff}\u{10ffff}]{0,2}",

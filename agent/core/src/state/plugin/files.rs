@@ -109,8 +109,8 @@ impl Write<'_> {
         if file.is_complete() {
             let found = Digest::of_chunks(file.chunks.iter().map(|chunk| &chunk[..]));
             if found != *digest {
-                // This is the only rejection that changes the state. The file is discarded, because an upload with
-                // corrupt earlier chunks could never complete.
+                // A digest mismatch is the only rejection that changes the state. Discard the file, because an upload
+                // with corrupt earlier chunks could never complete.
                 self.state.plugin_files.remove(digest);
                 let why = format!(
                     "the uploaded file has digest {found} instead of {digest} and was discarded: upload it again"

@@ -81,7 +81,7 @@ pub(super) fn merge(saved: &mut State, live: &State, id: u128, saved_index: Inde
 
 /// Returns the documents that prevent a restored hub from sending changes to its sites, and from reusing revision IDs
 /// and rollout IDs. Returns no documents if the feature level is below [`SAFE_ROLLOUTS`], because a version 0.7 server
-/// may apply the same command and must reach the same state.
+/// may apply the same restore command, and all servers must reach the same state.
 fn fleet_safeguard_documents(saved: &State, live: &State, facts: RestoreFacts) -> Vec<Arc<Document>> {
     if live.level() < SAFE_ROLLOUTS {
         return Vec::new();
@@ -115,9 +115,9 @@ fn merge_alerts(saved: &mut State, live: &State) {
     copy_documents(saved, merged);
 }
 
-/// Decides whether the cluster adopts the backup's membership. Returns `None` if the cluster only keeps its current
-/// membership. Otherwise `next` describes the new adoption, and the result is the Raft index of the earlier adoption
-/// that `next` supersedes, or zero if `next` supersedes none.
+/// Decides whether the cluster adopts the backup's membership. `next` describes the proposed adoption. Returns `None`
+/// if the cluster only keeps its current membership. Otherwise returns the Raft index of the earlier adoption that
+/// `next` supersedes, or zero if no adoption is superseded.
 fn decide_membership_adoption(saved: &State, live: &State, next: &MembershipAdoption) -> Option<Index> {
     let is_known = |ca: &AgentCa| live.is_current_or_past_ca(&ca.certificate);
     let is_new = [Collection::Authority, Collection::Site].iter().all(|of| live.documents_change_index(*of) == 0);

@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn a_session_cannot_be_bound_to_the_critical_check_of_another_session() {
+    fn a_session_cannot_be_bound_to_a_critical_check_that_tracks_another_session_name() {
         let mut trial = upgraded_state_with(vec![session_check("alive", "beat", Critical)]);
         let reply = trial.create_session(named_session("s", "other", &["alive"]));
         assert_eq!(reply, Reply::Refused(Refusal::CriticalCheck("alive".to_owned())));

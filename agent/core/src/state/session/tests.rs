@@ -49,7 +49,7 @@ fn creating_a_session_twice_changes_nothing() {
 }
 
 #[test]
-fn a_session_is_invalidated_if_a_bound_check_fails_or_if_the_check_or_node_is_removed() {
+fn a_session_is_invalidated_if_a_bound_check_turns_critical_or_if_the_check_or_node_is_removed() {
     type StateChange = fn(&mut StateHarness);
     let cases: [(&str, &str, StateChange, bool); 8] = [
         (

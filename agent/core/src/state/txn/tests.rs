@@ -80,7 +80,7 @@ fn one_failure_rolls_back_the_transaction() {
 }
 
 #[test]
-fn every_kv_failure_is_reported_with_consuls_message() {
+fn error_messages_for_kv_operations_match_consul() {
     let kv = |op| TxnOp::Kv(op);
     let (b, none) = (|| kv_write("b", "x"), || kv_write("none", "x"));
     let cases = [
@@ -136,7 +136,7 @@ fn locking_fails_on_a_held_lock_or_during_a_lock_delay() {
 }
 
 #[test]
-fn catalog_failures_are_reported_with_consuls_messages() {
+fn error_messages_for_catalog_operations_match_consul() {
     let at = 3;
     let named = |name: &str| Node { modify_index: at, ..node(name) };
     let web = |node: &str, id: &str| service_on_node(node, Service { modify_index: at, ..service(id, "web") });

@@ -114,7 +114,7 @@ fn the_foca_crate_decodes_gossip_updates_that_are_split_across_several_messages(
 }
 
 #[test]
-fn a_server_rejoins_after_polling_a_legacy_neighbor_that_marked_it_as_failed() {
+fn a_server_rejoins_when_a_poll_reveals_that_a_legacy_neighbor_marked_it_as_failed() {
     let mut world = converged_star_pool(2);
     let config = Config { notify_down_members: true, ..Config::simple() };
     let hub = world.pools[&server_name(0, 0)].me().clone();

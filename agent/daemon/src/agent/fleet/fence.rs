@@ -32,7 +32,8 @@ pub(in crate::agent) struct RevisionFence {
     /// The number of queries that have started.
     started: AtomicU64,
     /// The sequence number of the last query that confirmed the bundle. The mutex is held while a query is in flight.
-    /// All template reads that finish in that time therefore wait, and one further query confirms them together.
+    /// Template reads that finish during the query therefore wait for the mutex, and one further query confirms them
+    /// all.
     confirmed: Mutex<u64>,
 }
 

@@ -38,8 +38,8 @@ const SAVED_FILES_TOTAL_BYTES_MAX: u64 = 1 << 20;
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Loads the guard, and records on disk that the agent has started. The start is recorded before any of the `stored`
-/// definitions can crash the agent.
+/// Loads the guard, and records on disk that the agent has started. The start is recorded before the `stored`
+/// definitions run, because they might crash the agent.
 pub(super) async fn load_and_record_start(data_dir: Option<&Path>, stored: &NodeDefinitions) -> Option<NodeGuard> {
     let path = data_dir?.join(GUARD_FILE);
     let read = spawn_blocking(move || serde_json::from_slice::<NodeGuard>(&std::fs::read(path).ok()?).ok());

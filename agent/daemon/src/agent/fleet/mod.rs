@@ -154,7 +154,7 @@ pub(super) struct HubDefinitions {
     pub value_selection: watch::Sender<ValueSelection>,
     /// The releases that this node should run; `None` until a server has responded.
     pub release_assignment: watch::Sender<Option<Assignment>>,
-    /// The record of the files and commands of the hub's templates.
+    /// The record of the files and commands that belong to the hub's templates.
     pub ledger: Ledger,
     /// Asks for the definitions to be fetched again, because they seem to be outdated.
     refetch: Arc<Notify>,

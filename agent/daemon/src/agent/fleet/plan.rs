@@ -29,11 +29,12 @@ pub(in crate::agent) struct NodeConfig {
     pub name: String,
     pub meta: BTreeMap<String, String>,
     pub limits: FleetLimits,
-    /// The origin policy, before the plugins and the `fleet` settings are added to it.
+    /// The policy that limits the effects of definitions by their origin. The plugins and the `fleet` settings have not
+    /// been added to it yet.
     pub policy: Policy,
     pub plugins: PluginDeclarations,
     pub template_destinations: Vec<PathBuf>,
-    /// The ports on which the agent listens, which a hub must not forward.
+    /// The ports on which the agent listens. A hub must not forward these ports.
     pub agent_ports: Vec<u16>,
 }
 
@@ -62,8 +63,8 @@ pub(super) struct Plan {
 impl Plan {
     pub fn new(config: &NodeConfig, received: &NodeDefinitions, bundle: SiteBundle, access: &AccessControl) -> Plan {
         let mut plan = Plan::build_without_tokens(config, received);
-        // Only templates depend on the bundle's index. If there are no templates, store zero instead. Otherwise each
-        // new index would change the plan and cause the checks to run again.
+        // Only templates depend on the bundle's index, so a plan without templates stores zero as the index. With the
+        // real index, each new bundle index would change the plan and cause the checks to run again.
         plan.bundle = match bundle {
             SiteBundle::Applied(_) if plan.templates.is_empty() => SiteBundle::Applied(0),
             bundle => bundle,
@@ -145,8 +146,8 @@ impl Plan {
             }
             settings = PluginSettings { origin: settings.origin, ..own.clone() };
         }
-        // The hub chooses the plugin's code. The hub's limits on API ports therefore apply to every check that runs the
-        // plugin.
+        // The hub chooses the plugin's code. Therefore, API ports that are closed to the hub are also closed to every
+        // check that runs the plugin.
         let is_closed = |port: &u16| !self.policy.allows(HUB_AUTHOR, Effect::ConnectToApi(*port));
         settings.grants.closed_ports = self.policy.api_ports.iter().copied().filter(is_closed).collect();
         self.declare_plugin(config, name, settings);

@@ -130,9 +130,9 @@ impl<'a> PlanAttempt<'a> {
         }
     }
 
-    /// Runs the checks again, and publishes their progress. If any templates were still waiting for data at the start,
-    /// this function returns once those templates are rendered. The check results then predate the rendered files, so
-    /// the caller reruns the checks.
+    /// Runs the checks again, and publishes their progress. If any templates were still waiting for data when this
+    /// function was called, it returns once those templates are rendered. The check results then predate the rendered
+    /// files, so the caller reruns the checks.
     async fn run_checks(&self, outcomes: &PluginOutcomes) {
         let (mut template_changes, mut file_problems) = (self.api.hub_templates.changes(), self.ledger.problems());
         let are_rendered = || self.api.hub_templates.all().iter().all(TemplateState::is_settled);
@@ -171,8 +171,8 @@ impl<'a> PlanAttempt<'a> {
         }
     }
 
-    /// Starts a new template runner, which gets only the keys of this revision. The runner does not rewrite
-    /// unchanged files.
+    /// Starts a new template runner. A fence prevents the runner from rendering KV keys that belong to a revision other
+    /// than this plan's. The runner does not rewrite unchanged files.
     async fn start_templates(&self, templates: &mut Option<Templates>) {
         let states = &self.api.hub_templates;
         if self.plan.templates.is_empty() {

@@ -30,8 +30,8 @@ pub(super) enum SiteBundle {
     /// No server has responded since the agent started, so the stored definitions may be outdated.
     #[default]
     Unconfirmed,
-    /// No hub provides a desired state. Undoing the first revision does not lead to this state, because the undo
-    /// applies an empty bundle.
+    /// No hub provides a desired state. After the first revision is undone, the status is not `Absent`, because the
+    /// undo applies an empty bundle.
     Absent,
     /// The definitions are those of the bundle that was current at this index.
     Applied(Index),

@@ -113,7 +113,7 @@ fn a_command_name_resolves_to_the_command_that_the_site_configured() {
 }
 
 #[test]
-fn a_definition_from_the_hub_is_rejected_unless_the_hubs_acl_policy_allows_it() {
+fn a_definition_from_the_hub_is_rejected_unless_the_acl_policy_for_the_hub_allows_it() {
     let rules = parse(r#"service "till" { policy = "write" }"#, RuleSyntax::Current).unwrap();
     let is_allowed = |kind, fields| {
         decode(&valid_definition_with_fields(kind, fields), &limits(), &HubPermissions::new(Some(&rules))).is_ok()

@@ -200,7 +200,8 @@ fn port_table_rows(port: &str) -> impl Iterator<Item = Vec<&'static str>> {
     PORT_ACCESS_TABLE.lines().filter_map(move |line| Some(line.strip_prefix(port)?.split_whitespace().collect()))
 }
 
-/// Describes how `result` differs from the table, if it does. An unexpected error matches neither `yes` nor `no`.
+/// Describes the mismatch between `result` and the table's expected value, or returns `None` if they match. An
+/// unexpected error is a mismatch whether the table says `yes` or `no`.
 fn describe_table_mismatch(row: &[&str], column: usize, result: &Result<(), String>) -> Option<String> {
     let is_among =
         |errors: &[&str]| result.as_ref().is_err_and(|error| errors.iter().any(|known| error.contains(known)));

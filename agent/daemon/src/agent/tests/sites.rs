@@ -151,7 +151,7 @@ async fn try_every_route(site: &RawSite, to: &str) -> BTreeSet<String> {
 }
 
 #[tokio::test]
-async fn a_site_cannot_read_or_modify_private_data_of_the_hub_or_of_another_site_via_the_api() {
+async fn a_site_has_no_api_access_to_private_data_on_the_hub_or_in_other_datacenters() {
     for acls in [false, true] {
         let (hub, invitation) = start_hub(acls).await;
         let tls = AgentTlsSettings { datacenter: "other".to_owned(), ..built_in_ca_tls() };

@@ -7,7 +7,8 @@
 //! - Flags without a command imply `agent`.
 //! - `CONSUL_LOCAL_CONFIG` becomes a configuration file. If the file cannot be written, the agent reads the variable.
 //! - A process started as `root` gives the image's user ownership of the directories, then switches to that user.
-//! - `CONSUL_ALLOW_PRIVILEGED_PORTS` lets that user bind low ports, which are restricted only with host networking.
+//! - `CONSUL_ALLOW_PRIVILEGED_PORTS` lets the image's user bind ports below 1024. These ports are restricted only if
+//!   the container uses host networking.
 
 mod ownership;
 mod privileges;
@@ -53,7 +54,7 @@ impl EntrypointPlan {
     /// Derives the command line and setup from the container's arguments and environment.
     ///
     /// # Errors
-    /// A variable names an interface that has no address.
+    /// Fails if an environment variable names a network interface that has no address.
     pub fn of(arguments: &[String], container: &Container<'_>) -> Result<EntrypointPlan, String> {
         let set = |name: &str| (container.variable)(name).filter(|value| !value.is_empty());
         let config = set("CONSUL_CONFIG_DIR").unwrap_or_else(|| "/consul/config".to_owned());
@@ -64,7 +65,8 @@ impl EntrypointPlan {
         };
         let is_agent = |word: &String| word == "agent";
         let line = match arguments.split_first() {
-            // A command line that starts with the program name specifies its own directories, so add none.
+            // If the command line starts with the program name, the caller specifies the directories, so do not add the
+            // image's directories.
             Some((program, rest)) if matches!(program.as_str(), "consul" | "lictor") => rest.to_vec(),
             Some((first, rest)) if is_agent(first) => agent_command_line(rest, &config, &data, container)?,
             Some((flag, _)) if flag.starts_with('-') && !is_help_or_version_flag(flag) => {

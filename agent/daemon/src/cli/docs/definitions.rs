@@ -52,8 +52,8 @@ mod tests {
             decode_service_with_field("TaggedAddresses", &json!({"wan": block}), defaults)
         }),
         ("Service", "Weights.", |block, defaults| decode_service_with_field("Weights", &block, defaults)),
-        // The decoder ignores unknown fields in `Connect`, so only an error proves that it reads a field. Therefore
-        // report a successful decode as an unknown key.
+        // The decoder ignores unknown fields in `Connect`, so only an error proves that the decoder reads a field. If
+        // decoding succeeds, report the field as an unknown key.
         ("Service", "Connect.", |block, defaults| match decode_service_with_field("Connect", &block, defaults) {
             Ok(()) => Err(DecodeError::UnknownKey(block.to_string())),
             error => error,

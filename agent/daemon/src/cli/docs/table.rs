@@ -1,7 +1,7 @@
 //! Reads the description tables (`*.txt` in this directory) and writes Markdown tables.
 //!
 //! A description table starts with a line that names its columns. `# Title` opens a section, and `|` separates the
-//! cells of a row. The tests of each page compare its table with the code.
+//! cells of a row. For each generated page, tests compare the description table with the code.
 
 /// The sections of a description table: each title with its rows.
 pub(super) fn sections<const N: usize>(table: &str) -> impl Iterator<Item = (&str, impl Iterator<Item = [&str; N]>)> {

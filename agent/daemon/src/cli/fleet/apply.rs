@@ -128,7 +128,8 @@ fn warn_if_on_hold(run: &mut Invocation, hub: &HubClient, directory: &Directory)
     Ok(true)
 }
 
-/// Returns a warning if a restore has changed a site's labels in a way that changes the site's items in `directory`.
+/// Returns a warning if a restore of the hub has changed a site's labels, and `directory` gives that site different
+/// items as a result.
 fn lost_labels_warning(site: &HeldSite, directory: &Directory, sites: &Sites) -> Option<String> {
     let name = &site.name;
     let restored = sites.get(name).filter(|_| !site.lost_label_changes.is_empty())?;
@@ -161,8 +162,8 @@ fn warn_about_unmatched_blocks(run: &mut Invocation, directory: &Directory, site
     print_first_warnings(run, &directory.unmatched_block_warnings(sites), "blocks in total match no site");
 }
 
-/// Prints at most `WARNINGS_MAX` warnings. If there are more, also prints the number of all warnings, followed by the
-/// text `total`.
+/// Prints at most `WARNINGS_MAX` warnings. If there are more, also prints a summary line that consists of the number of
+/// warnings and the `total` argument.
 fn print_first_warnings(run: &mut Invocation, warnings: &[impl ToString], total: &str) {
     warnings.iter().take(WARNINGS_MAX).for_each(|warning| warn(run, warning.to_string()));
     if warnings.len() > WARNINGS_MAX {

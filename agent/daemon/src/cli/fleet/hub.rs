@@ -73,8 +73,8 @@ impl HubClient {
         self.get(&format!("reading revision {id}"), &format!("/v1/fleet/revision/{id}"))
     }
 
-    /// Parses the placeholders in the items of a stored revision. Skips the items that the token may not read. `local`
-    /// returns content that is available locally and so need not be downloaded.
+    /// Parses the placeholders in the items of a stored revision. Skips the items that the token may not read. The
+    /// `local` callback looks up content on this machine, so that such content need not be downloaded.
     pub fn load_patterns<'a>(
         &self,
         revision: &mut Revision,

@@ -145,7 +145,7 @@ fn format_count(number: usize, noun: &str) -> String {
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
-/// Lists the first names, as in `a, b and 7 more`.
+/// Lists at most `LISTED_NAMES_MAX` names and counts the rest, as in `a, b and 7 more`.
 fn format_name_list(names: &BTreeSet<&str>) -> String {
     let listed = names.iter().copied().take(LISTED_NAMES_MAX).collect::<Vec<_>>().join(", ");
     match names.len().saturating_sub(LISTED_NAMES_MAX) {

@@ -90,8 +90,8 @@ impl<'a> Report<'a> {
         }
     }
 
-    /// Returns the expanded content of the changed item at `site`. `None` unless the item that `revision` assigns to
-    /// the site has placeholders.
+    /// Returns the content of the changed item, with its placeholders expanded for `site`. Returns `None` if `revision`
+    /// does not assign the item to that site, if the item has no placeholders there, or if expansion fails.
     fn expanded_content(&self, revision: &Revision, change: &Change, site: &str) -> Option<Vec<u8>> {
         let labels = self.sites.get(site)?;
         let items = revision.expanded_items(&revision.matching_assignment_positions(site, labels));

@@ -28,7 +28,8 @@ fn parse_manifest(content: &[u8]) -> Option<Manifest> {
     Some(SignedRelease::parse(str::from_utf8(content).ok()?).ok()?.manifest)
 }
 
-/// Summarizes one part of a release, and names the release that it replaces. `None` if `new` is not a release.
+/// Summarizes one part of the release `new`, and names the release that `new` replaces. Returns `None` if `new` is not
+/// a release.
 pub fn summary_lines(part: Part, old: Option<&[u8]>, new: &[u8]) -> Option<Vec<String>> {
     let title = |manifest: &Manifest| format!("release {} (sequence {})", manifest.name, manifest.sequence);
     let (old, new) = (old.and_then(parse_manifest), parse_manifest(new)?);

@@ -127,7 +127,7 @@ impl Transaction {
     }
 
     /// Keeps the credentials even if `init` fails later, because the cluster that issued the invitation may already
-    /// know them.
+    /// have recorded those credentials.
     pub(super) fn keep_credentials(&mut self) {
         self.discards_credentials = false;
     }

@@ -10,7 +10,8 @@ fn hub_name(host: &InitializedHost) -> Option<String> {
     host.config.wan.join.iter().find_map(|entry| Some(Invitation::parse_site_invitation(entry)?.datacenter))
 }
 
-/// Says what this host is. `is_new` is false if an earlier run has initialized it.
+/// Returns a message that states this host's name, role and datacenter. `is_new` is false if an earlier `init` has
+/// initialized the host.
 pub(super) fn summary(host: &InitializedHost, is_new: bool) -> String {
     let (node, datacenter) = (&host.config.identity.node_name, &host.config.identity.datacenter);
     let role = if host.config.server.enabled { "a server" } else { "a client agent" };
@@ -70,8 +71,8 @@ pub(super) fn instructions(host: &InitializedHost, is_started: bool, awaited_fin
         let token = if is_site_server { MANAGEMENT_TOKEN_FILE } else { AGENT_TOKEN_FILE };
         steps.push(("To check this agent:".to_owned(), vec![export(token), "lictor doctor".to_owned()]));
     }
-    // Check the template directories to detect a node of a site, because `init` configures a template directory on
-    // every such node and on no other.
+    // A configured template directory shows that this node belongs to a site. `init` configures a template directory on
+    // every node of a site, and on no other node.
     if !host.config.fleet.template_directories.is_empty() && host.config.release_keys.is_empty() {
         steps.push((
             "To permit signed updates from the hub, pin the public key from `lictor release keygen`:".to_owned(),

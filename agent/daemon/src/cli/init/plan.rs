@@ -81,7 +81,8 @@ impl Options {
     }
 }
 
-/// Returns `None` if the file does not exist, because an earlier run may have erased it.
+/// Reads the invitation in `file`. Returns `None` if the file does not exist, because an earlier `init` may have erased
+/// the file.
 fn read_invitation(file: &Path) -> Result<Option<Invitation>, InitError> {
     let bytes = match read_bounded(file) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -268,9 +269,10 @@ fn first_overridden_setting(kind: &Kind, own: &Config, merged: &Config) -> Optio
         ("acl.enabled or acl.default_policy", (acl.enabled, acl.default) != (own.access.enabled, own.access.default)),
         ("acl.tokens.initial_management", acl.first_secret != own.access.first_secret),
         ("primary_datacenter", !acl.primary.is_empty()),
-        // Only a first server that starts without an invitation may override the gossip key. That server may be
-        // replacing a lost cluster, and then needs the lost cluster's key. The first server of a site may not override
-        // the key, because sites must not share a gossip key through a common disk image.
+        // Only the first server of a new cluster, which starts without an invitation, may override the gossip key. That
+        // server may be replacing a lost cluster, and then needs the lost cluster's key. The first server of a site
+        // must not override the key, because sites that are installed from the same disk image would then share one
+        // gossip key.
         ("encrypt", merged.gossip.key != own.gossip.key && *kind != Kind::FirstServer),
         ("an encrypt_verify option", !(merged.gossip.verify_incoming && merged.gossip.verify_outgoing)),
         ("disable_keyring_file", !merged.gossip.keyring_file),

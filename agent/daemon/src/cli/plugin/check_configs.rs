@@ -1,9 +1,9 @@
 //! For `lictor validate`: checks the `config` of each plugin check against the plugin's schema, as a reload does.
 //!
-//! The plugin has to be loaded, because only the plugin can report its schema. The plugin runs in the sandbox without
-//! grants. Precompiled files are skipped, because they are native code. For a published plugin, the schema comes from
-//! the bundled version. A mismatch with that schema is only a warning, because the servers may select a different
-//! version to run.
+//! Validation loads the plugin, because only the plugin can report its schema. The plugin runs in the sandbox without
+//! grants. Precompiled files are skipped, because they are native code. If the plugin is configured to run the version
+//! that is published under its name, validation uses the schema of the bundled version. A mismatch with that schema is
+//! only a warning, because the servers may select a different version to run.
 
 use agent_core::local::Definitions;
 use agent_core::plugin::Schema;

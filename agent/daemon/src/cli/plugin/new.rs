@@ -1,7 +1,7 @@
 //! `plugin new`: creates a project with a working plugin.
 //!
-//! The files come from `sdk/` and are embedded in the binary, so a plugin author needs no checkout. Placeholders such as
-//! `{{name}}` are replaced in every file.
+//! The files come from `sdk/` and are embedded in the binary, so a plugin author needs no checkout. Placeholders such
+//! as `{{name}}` are replaced in every file.
 
 use std::fs;
 use std::io::Read;
@@ -98,7 +98,7 @@ pub fn create_plugin_project(run: &mut Invocation) -> Result<(), Failure> {
         .read_to_string(&mut texts)
         .expect("build.rs produces a valid compressed archive");
     let texts: Vec<(&File, &str)> = ALL.iter().copied().flatten().zip(texts.split('\0')).collect();
-    // Fails if the directory exists, so that no existing work is overwritten.
+    // `create_dir` fails if the directory exists, so no existing work is overwritten.
     fs::create_dir(folder).map_err(|error| failed(folder, error))?;
     let wit = WIT.iter().map(|file| (folder.join(sdk).join(file.0), file));
     let files = parts.iter().copied().flatten().chain(example).map(|file| (folder.join(file.0), file));

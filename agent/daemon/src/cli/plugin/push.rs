@@ -1,6 +1,7 @@
 //! `plugin push`: publishes a plugin and its release to the cluster.
 //!
-//! The release is published first, so that the variants exist when agents see the new version.
+//! The release is published before the plugin, so that the precompiled variants already exist when agents see the new
+//! plugin version.
 
 use agent_cli::command::{Failure, Invocation};
 use agent_compat::goflag::FlagSpec;
@@ -125,7 +126,8 @@ impl ReleasePush<'_> {
         uploader.publish(&name, &file, &self.component.hex(), &summary)
     }
 
-    /// Adds to `file` the variants that are published but missing from `file`, such as variants for another engine.
+    /// Returns the release `file`, extended by the published variants that it lacks, such as variants for another
+    /// engine.
     fn merge_published_variants(
         &self,
         uploader: &mut Uploader,
@@ -176,8 +178,8 @@ impl ReleasePush<'_> {
         }
         for PluginVersion { digest, signature, version, summary, .. } in retained.into_iter().rev() {
             let call = build_publish_call(&store_name(self.plugin), digest, signature.as_ref(), version, summary);
-            // Ignore the response status. The servers reject a release if they have stopped trusting its key, and such
-            // a release need not be retained.
+            // Ignore the response status. The servers reject a release if they no longer trust its signing key, and
+            // such a release need not be retained.
             uploader.send(&call)?;
         }
         Ok(())

@@ -243,7 +243,7 @@ fn run_renderer_plugin(
     Ok(())
 }
 
-/// Writes a file under `folder`. An empty `path` defaults to `out`.
+/// Writes the file `path` under `folder`. If `path` is empty, the file is named "out".
 fn write(folder: &Path, path: &str, content: &[u8]) -> Result<(), Failure> {
     let file = folder.join(if path.is_empty() { "out" } else { path });
     let parent = file.parent().unwrap_or(folder);

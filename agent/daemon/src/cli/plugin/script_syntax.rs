@@ -30,7 +30,7 @@ pub struct SyntaxError {
 /// Returns the syntax error of each script, or `None` for a valid script. `directory` contains the bundled plugins.
 ///
 /// # Errors
-/// The plugin is not installed, or cannot be loaded.
+/// Fails if the `script` plugin is not installed or cannot be loaded.
 pub fn check(directory: &Path, scripts: &[&str]) -> Result<Vec<Option<SyntaxError>>, String> {
     let offer = bundled::find(directory, PLUGIN_NAME, &PLATFORM).map_err(|error| error.to_string())?;
     let mut offer = offer.ok_or_else(|| {

@@ -154,8 +154,8 @@ pub fn remove(run: &mut Invocation) -> Result<(), Failure> {
         return Err(Failure::new(format!("There is no plugin {name}")));
     }
     client.send_expecting_200(Call::new("DELETE", path)).map_err(failed)?;
-    // Delete the plugin's releases only if they are readable. A token that grants access only to this plugin's key can
-    // neither read nor remove them.
+    // Delete the plugin's releases only if the token can read them. The releases are stored under a separate name, so a
+    // token that grants access only to the plugin's own key can neither read nor remove them.
     let releases = format!("/v1/plugin/name/{}", store_name(&name));
     if client.send(Call::get(&releases)).map_err(failed)?.status == 200 {
         client.send_expecting_200(Call::new("DELETE", releases)).map_err(failed)?;

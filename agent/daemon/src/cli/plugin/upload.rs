@@ -106,8 +106,8 @@ impl<'a, 'b> Uploader<'a, 'b> {
                     response.ok()?;
                     (self.failures, stored) = (0, end);
                 }
-                // Ask the servers where to resume, because they expect a different chunk or the outcome of the request
-                // is unknown.
+                // Ask the servers where to resume. Either they expect a different chunk (status 409), or the outcome of
+                // the request is unknown.
                 Some(_) | None => stored = self.stored_bytes(&path)?,
             }
         }

@@ -43,7 +43,7 @@ impl Inputs {
         }
     }
 
-    /// Calls `load`, unless the previous run has loaded the same component.
+    /// Returns the plugin from the previous run if `component` is unchanged. Otherwise calls `load`.
     pub(super) fn load_plugin(
         &mut self,
         component: Vec<u8>,

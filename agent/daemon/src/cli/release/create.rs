@@ -17,8 +17,8 @@ use crate::cli::plugin::sign::read_key_with_keygen_hint;
 use crate::cli::plugin::single_argument;
 use crate::{config, release_package};
 
-/// The Unix time of 2026-01-01T00:00:00Z. A clock that shows an earlier time is wrong, and nodes would treat a sequence
-/// number derived from that clock as a replay and reject it.
+/// The Unix time of 2026-01-01T00:00:00Z. A clock that shows an earlier time is wrong. If a release took its sequence
+/// number from such a clock, nodes would reject the release as a replay.
 const PLAUSIBLE_UNIX_SECONDS_MIN: u64 = 1_767_225_600;
 
 const FRAGMENT_BYTES_MAX: u64 = 1 << 20;

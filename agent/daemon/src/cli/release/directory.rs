@@ -60,7 +60,8 @@ pub(super) fn check_empty_or_missing(directory: &str) -> Result<(), Failure> {
 /// Writes a release that only its owner can read. The manifest comes last, so an interruption leaves no release.
 pub(super) fn write(directory: &str, signed: &str, downloads: &Contents) -> Result<(), Failure> {
     let (root, files) = (Path::new(directory), Path::new(directory).join(FILES_DIRECTORY));
-    // Creating `files` fails if another process has started to write a release here.
+    // The creation of the `files` subdirectory fails if another process has started to write a release to the same
+    // directory.
     let claimed = fs::create_dir_all(root).and_then(|()| DirBuilder::new().mode(0o700).create(&files));
     let written = claimed.and_then(|()| {
         downloads.0.iter().try_for_each(|(blob, bytes)| replace_secret(&files.join(blob.digest.hex()), bytes))?;

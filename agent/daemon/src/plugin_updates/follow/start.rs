@@ -17,7 +17,8 @@ use crate::plugin_updates::store::origin_text;
 use crate::plugin_updates::{Deps, bundled};
 
 impl UpdateLoop {
-    /// Activates the last good version, unless a version is already active after a reload.
+    /// Creates the update loop and activates the last good version. The activation is skipped if a version is already
+    /// active, as after a reload.
     pub(super) async fn start(deps: Deps, slot: Arc<PluginSlot>) -> UpdateLoop {
         let (settings, platform) = (&slot.settings, deps.plugins.options().platform);
         let conditions = Digest::of(format!("{} {platform:?} {settings:?}", env!("CARGO_PKG_VERSION")).as_bytes());
@@ -128,8 +129,8 @@ impl UpdateLoop {
         find_bundled(&self.deps, &self.slot.name).await?.ok_or(error)
     }
 
-    /// Runs the bundled plugin as a fallback while the agent cannot tell whether the plugin is published. Returns the
-    /// error to show.
+    /// Runs the bundled plugin as a fallback when a query failure leaves the agent unable to tell whether the plugin is
+    /// published. Returns that failure, `error`, with any details about the bundled plugin added to its message.
     pub(super) async fn handle_missing_record(&mut self, mut error: SourceError) -> SourceError {
         let is_first_start = self.slot.active_version().is_none() && self.saved.active.is_none();
         if is_first_start && self.slot.settings.origin == Origin::Published && self.rollout.candidate().is_none() {

@@ -68,7 +68,8 @@ pub(super) async fn respond(
         api.server().barrier().await?;
         let changed = api.store.watch(&node_token::change_topics(&api.store.snapshot(), &query.needs.node));
         let is_site = api.store.read(|state| state.applied_bundle_record().is_some());
-        // Under the default policy `allow`, the agent and the hub's definitions work without a token.
+        // No tokens are needed under the default policy `allow`, because the agent and the definitions from the hub
+        // then work without a token.
         let is_needed = settings.default == DefaultPolicy::Deny && (has_mutual_tls || is_site);
         let (agent_token, hub_token) = (query.needs.agent_token && is_needed, query.needs.hub_token && is_needed);
         let tokens = issue(api, &Needs { agent_token, hub_token, ..query.needs.clone() }).await?;
@@ -110,8 +111,8 @@ async fn plan_token_ops(
     ops(Planner { state, grants: &grants, now_ms: api.env.clock.wall_ms() })
 }
 
-/// While this server is the leader, removes a permission from a node's tokens once the node is no longer entitled to
-/// that permission, even if the node is not running. Runs until the future is dropped.
+/// While this server is the leader, removes the permissions that a node is no longer entitled to from that node's
+/// tokens. This also covers nodes that are not running. Runs until the future is dropped.
 pub async fn upkeep(api: Arc<ServerApi>) {
     if !api.access.settings.enabled {
         return;

@@ -73,8 +73,9 @@ async fn install(api: &Api, tokens: NodeTokens) {
     }
 }
 
-/// If this client agent should not request node tokens yet, returns the version of the gossip roster. The agent must
-/// wait while no server is alive, or while a live server runs lictor 0.7, which would log the request as an error.
+/// Returns the version of the gossip roster if this client agent must wait before it requests node tokens, and `None`
+/// otherwise. The agent must wait while no server is alive. It must also wait while a live server runs lictor 0.7,
+/// because that server would log the request as an error.
 async fn roster_version_if_must_wait(api: &Api) -> Option<u64> {
     if api.identity.server {
         return None;

@@ -9,8 +9,8 @@ use agent_http::message::authorize::{PERMISSION_DENIED_MESSAGE, Resource};
 pub(super) fn add_denied_updates(facts: &mut Facts, view: &LocalView, is_readable: impl Fn(Resource<'_>) -> bool) {
     let node = facts.node.clone();
     let may_read = |service_id: &str| {
-        // Fall back to the ID for a deregistered service. Its name is no longer known, but is usually the same as its
-        // ID.
+        // If the service was deregistered, use its ID as its name. The name is no longer known, but is usually the same
+        // as the ID.
         let name = view.services.get(service_id).map_or(service_id, |local| &local.service.name);
         is_readable(if name.is_empty() { Resource::Node(&node) } else { Resource::Service(name) })
     };

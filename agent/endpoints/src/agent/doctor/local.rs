@@ -57,8 +57,8 @@ pub(super) fn facts(api: &Api, config: ConfigSummary) -> Facts {
         if !template.error.is_empty() {
             facts.failed_templates.push(Failure { subject, cause: template.error.clone() });
         } else if slots.contains_key(&template.source) {
-            // Report nothing for a template whose source is a plugin. It waits only for that plugin, and the doctor's
-            // `plugins` check covers plugins.
+            // Report nothing for a template whose source is a plugin. Such a template waits only for that plugin, and
+            // the doctor's `plugins` check already reports plugin problems.
         } else if template.data_error.is_none() && template.rendered.is_empty() && !template.waits_for.is_empty() {
             let (data, needs_vault) = (template.waits_for.join(", "), template.waits_for_vault);
             facts.waiting_templates.push(WaitingTemplate { destination: subject, data, needs_vault });

@@ -84,7 +84,8 @@ fn federation_facts(api: &Api) -> Federation {
     }
     unreachable
         .extend(failures.into_iter().map(|failure| Failure { subject: failure.address, cause: failure.last_error }));
-    // Only the leader replicates. A former leader may still hold its last errors.
+    // Report replication errors only on the leader, because only the leader replicates. A former leader may still hold
+    // errors from its time as leader.
     let is_leader = server.consensus.leadership().is_self;
     let failing = server.replication.progress().into_iter().filter(|task| is_leader && !task.error.is_empty());
     let replication =

@@ -88,8 +88,8 @@ async fn request_status(api: &Api, address: SocketAddr) -> Result<ServerStatus, 
         let clock_offset_ms = Some(offset(api.env.clock.wall_ms())..=offset(sent_ms));
         return Ok(ServerStatus { has_leader, is_site, voters, clock_offset_ms });
     }
-    // The server lacks that route, so it is older than 0.7. Use its list of peers as the voters, although that list
-    // also includes servers that are not yet voters.
+    // The server lacks `/v1/status/server`, so it is older than 0.7. Treat the server's Raft peers as the voters,
+    // although the peer list also includes servers that are not yet voters.
     let leader: String = get(api, address, "/v1/status/leader").await?.unwrap_or_default();
     let voters = get(api, address, "/v1/status/peers").await?.unwrap_or_default();
     Ok(ServerStatus { has_leader: !leader.is_empty(), is_site: false, voters, clock_offset_ms: None })

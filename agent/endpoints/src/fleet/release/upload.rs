@@ -29,8 +29,8 @@ pub(super) async fn upload(api: &ServerApi, request: &Request) -> Result<Respons
     if request.body.len() as u64 > chunk.blob.size - chunk.offset {
         return Err(ApiError::bad_request("the body extends beyond the size of the file"));
     }
-    // Do not require the permission to upload releases for an empty chunk. Every `fleet apply` sends an empty chunk to
-    // learn what is missing, even if the command changes no release.
+    // Skip the release upload permission check if the chunk is empty. Every `fleet apply` sends an empty chunk to learn
+    // what is missing, even if the command changes no release.
     if let Some(caller) = LimitedCaller::of(request, Kind::Fleet)?.filter(|_| !request.body.is_empty()) {
         caller.require_release_upload()?;
     }

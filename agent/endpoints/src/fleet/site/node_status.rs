@@ -51,7 +51,7 @@ pub async fn run(api: Arc<Api>) {
     let mut plugins = api.plugins.as_ref().map(|plugins| plugins.changes());
     let (mut shortages, mut update) = (api.shortages.subscribe_to_changes(), api.update_status.subscribe());
     let mut message = NodeMessage { instance: api.env.random.u64(), ..NodeMessage::default() };
-    // A server sends its status even if that status has the default value. Most sites have no node besides the server,
+    // A server sends its status even if that status has the default value. At most sites the server is the only node,
     // so the site's report would otherwise keep waiting for a status.
     let mut is_needed = api.identity.server;
     loop {
@@ -193,8 +193,8 @@ pub(super) async fn authorize_node(
         Some(who) if !is_rpc_authorized(who, RpcOperation::Records { node }, &api.identity.datacenter) => {
             return Err(StatusError::Denied);
         }
-        // Skip the token check if the certificate identifies a server, or names a client agent's node. A server has
-        // already authorized any request that it forwards.
+        // Skip the token check if the certificate belongs to a server, or to a client agent and includes a node name. A
+        // server has already authorized any request that it forwards.
         Some(Principal::Server { .. } | Principal::Client { node: Some(_), .. }) => true,
         Some(Principal::Client { node: None, .. } | Principal::Anonymous) | None => false,
     };

@@ -93,7 +93,8 @@ pub(super) async fn forward_to_site(
     Ok(safe)
 }
 
-/// Replaces the control characters of UTF-8 text, except newlines and tabs, so that a site cannot control a terminal.
+/// Replaces the control characters in UTF-8 text, except newlines and tabs, so that a site cannot send control
+/// sequences to the caller's terminal.
 #[derive(Default)]
 struct ControlCharacterFilter {
     previous: u8,

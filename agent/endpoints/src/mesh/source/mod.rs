@@ -1,9 +1,9 @@
 //! The data source and the dialer of the proxies that run inside this agent.
 //!
-//! The proxy receives the data that this agent holds as typed values. Every agent holds leaf certificates, and a server
-//! also holds the replicated state. Other queries are forwarded as HTTP requests to a server, datacenter or peer, which
-//! authorizes them. [`HttpSource`] decodes the responses. Query results are also saved to disk if the proxy needs them
-//! for connections within this datacenter.
+//! Data that this agent holds is passed to the proxy as typed values. Every agent holds leaf certificates, and a server
+//! also holds the replicated state. Queries for other data are forwarded as HTTP requests to a server, datacenter or
+//! peer, which authorizes them. [`HttpSource`] decodes the responses. Query results are also saved to disk if the proxy
+//! needs them for connections within this datacenter.
 
 mod gateway;
 pub(super) mod queries;

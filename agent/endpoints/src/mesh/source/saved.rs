@@ -98,7 +98,8 @@ impl AgentSource {
         let Some(store) = &self.api.last_known else { return query };
         let slot = store.slot(class, &[&[&*self.token], name].concat());
         // Do not wait for a server if a saved restriction is already in use. Some queries start only after an earlier
-        // query has a result, and they must not repeat that query's wait for the same servers.
+        // query has a result. That earlier query has already waited for the same servers, so the later queries must not
+        // wait again.
         let wait = if store.stale_restrictions() > 0 { Duration::ZERO } else { SERVER_RESPONSE_TIMEOUT };
         let deadline = (self.api.env.now() + wait).max(Instant::START + STARTUP_GRACE_PERIOD);
         let progress = Mutex::new(QueryResultSource::Waiting(self.api.env.deadline(deadline)));
@@ -214,8 +215,8 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> SavedQuery<T> {
         failed.fetch(0, Duration::ZERO).await.is_ok_and(|response| !response.value.is_empty())
     }
 
-    /// Sends one request. If the token is denied only because an outage prevents resolving it, reports a 503 instead of
-    /// the 403.
+    /// Sends one request. Converts a 403 to a 503 if the only reason for the denial is that the token cannot be
+    /// resolved during an outage.
     async fn request(&self, index: Index, wait: Duration) -> Result<Response<T>, Error> {
         self.query.fetch(index, wait).await.map_err(|error| match error {
             Error::Status { status: 403, message, .. } if message.contains(UNRESOLVED_TOKEN_MESSAGE) => {

@@ -86,8 +86,9 @@ async fn assert_same_result<T: PartialEq>(
     direct.ok()
 }
 
-/// Compares the in-process and HTTP results of every query. Returns whether the token can read each of `db`'s leaf
-/// certificate, discovery chain and intentions, followed by the number of instances that the token can see.
+/// Compares the in-process and HTTP results of every query. The three returned flags show whether the token can read
+/// `db`'s leaf certificate, discovery chain and intentions. The last value is the number of instances that the token
+/// can see.
 async fn assert_in_process_matches_http(source: &AgentSource) -> (bool, bool, bool, Option<usize>) {
     assert!(assert_same_result(source, |source| source.roots()).await.is_some());
     for (kind, name) in [(Kind::ServiceDefaults, "DB"), (Kind::ProxyDefaults, "global"), (Kind::Mesh, "global")] {

@@ -95,7 +95,8 @@ async fn read_single_head(stream: &mut (impl AsyncBufRead + Unpin)) -> Result<He
 
 async fn read_line(stream: &mut (impl AsyncBufRead + Unpin), bytes: &mut Vec<u8>) -> Result<(), String> {
     match stream.read_until(b'\n', bytes).await {
-        // TLS reports `UnexpectedEof` when the peer closes without `close_notify`.
+        // Treat `UnexpectedEof` as the end of the stream, because TLS reports this error when the peer closes without
+        // `close_notify`.
         Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => {
             Err(format!("read: {}", go_style_os_error(&error)))
         }
@@ -152,8 +153,8 @@ fn escape_non_ascii(bytes: &[u8]) -> String {
     text
 }
 
-/// Reads the body that follows `head` into `tail`, up to a limit. Errors only end the read, because the status is
-/// already known.
+/// Reads the body that follows `head` into `tail`, up to a limit. An error stops the read and is not reported, because
+/// the status is already known.
 pub(super) async fn read_body(stream: &mut (impl AsyncBufRead + Unpin), head: &Head, tail: &mut Tail) {
     let mut stream = stream.take(BODY_BYTES_MAX);
     match head.body {
@@ -164,7 +165,8 @@ pub(super) async fn read_body(stream: &mut (impl AsyncBufRead + Unpin), head: &H
             if read_line(&mut stream, &mut line).await.is_err() {
                 return;
             }
-            // Chunk extensions follow a semicolon. An empty line terminates the previous chunk.
+            // Parse the chunk size, ignoring any extensions after a semicolon. Skip an empty line, because it is the
+            // terminator of the previous chunk.
             let size = String::from_utf8_lossy(&line);
             let size = size.split(';').next().unwrap_or_default().trim();
             match u64::from_str_radix(size, 16) {

@@ -1,5 +1,5 @@
-//! Tests of HTTP checks against devices with malformed responses, which Go's client accepts but hyper's client rejects.
-//! Checks that pass here also pass in Consul.
+//! Tests of HTTP checks against devices that send malformed responses. Go's client accepts these responses, but hyper's
+//! client rejects them. Checks that pass here also pass in Consul.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -80,7 +80,7 @@ async fn an_http_check_passes_despite_malformed_response_headers() {
 }
 
 #[tokio::test]
-async fn unescaped_urls_are_accepted_and_escaped() {
+async fn an_http_check_escapes_special_characters_in_its_url() {
     let device = start_mock_device(|_| b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n".to_vec()).await;
     for (written, sent) in [
         ("?cmd=state", "/?cmd=state"),

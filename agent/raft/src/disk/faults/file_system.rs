@@ -39,7 +39,7 @@ pub(crate) enum Fault {
 struct Volume {
     inodes: Vec<Inode>,
     names: BTreeMap<String, usize>,
-    /// The states of `names` since the last sync of the directory.
+    /// The successive values that `names` has had since the directory was last synced.
     unsynced_names: Vec<BTreeMap<String, usize>>,
     operations_left: Option<u64>,
     capacity_bytes: Option<usize>,

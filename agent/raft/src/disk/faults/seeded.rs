@@ -21,7 +21,7 @@ fn a_single_server_returns_correct_data_or_an_error() {
 }
 
 #[test]
-fn three_servers_with_one_damaged_disk_lose_no_writes() {
+fn a_three_server_cluster_loses_no_writes_if_one_disk_is_damaged() {
     run_seeds(run_three_server_scenario);
 }
 
@@ -62,8 +62,8 @@ async fn run_disk_outage_scenario(seed: u64, servers: usize) -> &'static str {
         assert_eq!(world.server(0).barrier(ReadMode::Quorum).await, Ok(()), "{fault:?}");
         assert!(world.server(0).leadership().is_self && world.missing_writes(0).is_empty(), "{fault:?}");
     } else if victims.len() == 1 && !restarts {
-        // The other servers continue, even if the faulty server was the leader. Once the faulty server misses a write,
-        // it stops using its local state.
+        // The other servers keep accepting writes, even if the faulty server was the leader. Once the faulty server
+        // misses a write, that server stops using its local state.
         let (victim, other) = (world.server(victims[0]), (victims[0] + 1) % servers);
         world.files[victims[0]].fail_after(fault, 0);
         world.write(other, &[100_000]).await;

@@ -317,7 +317,7 @@ async fn an_incomplete_snapshot_leaves_the_previous_one_in_place() {
     let [first, ..] = snapshot_ops(9, b"half");
     submit(&disk, first).await;
     disk.close().await;
-    // Simulate a power cut after the file is renamed but before the database records it.
+    // Simulate a power cut after a snapshot file got its final name but before the database recorded the snapshot.
     std::fs::write(dir.path().join("raft/snapshot-12"), b"nobody was told").unwrap();
 
     let disk = FileDisk::open(dir.path()).await.unwrap();
@@ -348,7 +348,7 @@ async fn the_first_purge_after_startup_shrinks_the_log_file() {
 }
 
 #[tokio::test]
-async fn the_disk_format_follows_the_feature_level() {
+async fn the_disk_format_is_upgraded_when_the_feature_level_is_raised() {
     let files = FileSystem::default();
     let formats = || manifest::MANIFEST_FILE_NAMES.map(|name| files.files()[name][0]);
     for (level, format) in [(GATEWAYS, 4), (SAFE_ROLLOUTS, 5)] {

@@ -143,7 +143,8 @@ fn days_argument(given: &Arguments<'_>, place: usize) -> Result<u32, FunctionErr
     u32::try_from(given.integer(place)?).map_err(|_| "the number of days is out of range".into())
 }
 
-/// Returns the key in the argument at `place`, or else a new ECDSA key. Sprig would generate an RSA key.
+/// Returns the private key in the argument at index `place`. If that argument is absent, generates an ECDSA key,
+/// whereas Sprig generates an RSA key.
 fn given_or_generated_key(scope: &Scope<'_>, given: &Arguments<'_>, place: usize) -> Result<String, FunctionError> {
     Ok(if place < given.count() { given.text(place)?.into_owned() } else { scope.host.generate_key(KeyType::Ecdsa)? })
 }

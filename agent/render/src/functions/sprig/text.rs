@@ -135,8 +135,9 @@ pub const FUNCTIONS: &[Function] = &[
     }),
 ];
 
-/// Abbreviates a string from `offset`, replacing omitted text with `...`, which counts toward `width`. If `width` is
-/// too small for that, the string is unchanged.
+/// Abbreviates a string to `width` characters, keeping the part around `offset`. Omitted text is replaced with `...`,
+/// which counts toward `width`. If `width` is too small to hold the dots and some text, the string is returned
+/// unchanged.
 fn abbreviate(text: &str, offset: usize, width: usize) -> String {
     let count = text.chars().count();
     if count <= width || width < 4 || offset > 0 && width < 7 {

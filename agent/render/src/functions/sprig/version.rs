@@ -84,8 +84,8 @@ fn satisfies_all_constraints(list: &str, version: &Version<'_>) -> Option<bool> 
 }
 
 impl<'t> Version<'t> {
-    /// Parses a version that may start with `v` and omit trailing numbers. A constraint may use wildcards for those
-    /// numbers.
+    /// Parses a version. A leading `v` is allowed, and the minor and patch numbers may be omitted. If `is_constraint`
+    /// is set, a number may be a wildcard: `x`, `X` or `*`.
     fn parse_lenient(text: &'t str, is_constraint: bool) -> Option<Self> {
         let text = text.strip_prefix('v').unwrap_or(text);
         let (text, metadata) = match text.split_once('+') {
@@ -179,7 +179,7 @@ mod tests {
 
     /// Tests the boundaries of the ranges in the README of Masterminds/semver.
     #[test]
-    fn constraints_have_the_documented_bounds() {
+    fn version_constraints_match_the_documented_ranges() {
         for (constraint, inside, outside) in [
             ("1.2 - 1.4.5", ["1.2.0", "1.4.5"], ["1.1.9", "1.4.6"]),
             ("2.3.4 - 4.5", ["2.3.4", "4.5.9"], ["2.3.3", "4.6.0"]),

@@ -93,7 +93,7 @@ fn a_subscriber_can_use_a_more_verbose_level_than_the_console() {
 }
 
 #[test]
-fn a_subscribers_log_level_is_disabled_when_the_subscriber_is_dropped() {
+fn the_log_level_is_restored_after_a_verbose_subscriber_is_dropped() {
     capture_log(&options(Level::Info, false), |stream| {
         let lines = stream.subscribe_to_lines(Level::Debug, false);
         assert!(stream.shared.is_event_enabled(Level::Debug, "agent_endpoints"));

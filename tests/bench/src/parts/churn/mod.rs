@@ -97,7 +97,7 @@ impl Writer {
         self.register("Service", json!({"ID": "retagged", "Service": "retagged", "Tags": [self.writes.to_string()]}))
     }
 
-    /// Changes a key at the same level as the directories that the key listing returns.
+    /// Writes the key `tree/changed`. The key listing returns this key along with the directories under `tree/`.
     fn put_key(&mut self) -> io::Result<()> {
         self.writes += 1;
         self.caller.put("/v1/kv/tree/changed", self.writes.to_string().as_bytes()).map(drop)

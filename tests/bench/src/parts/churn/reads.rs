@@ -1,4 +1,5 @@
-//! Measures the server's cost for one write and one read, in a large catalog and in a catalog of 10% of that size.
+//! Measures the server's cost for one write and one read. The measurement uses a large catalog, and a small catalog
+//! that is 10% as large.
 
 use std::io;
 use std::process::Command;
@@ -17,7 +18,7 @@ use crate::report::{ANONYMOUS_MEMORY, CPU_PER_REQUEST, Figure, Metric, bytes_to_
 use crate::subject::{Mode, ProcessUnderTest, Target};
 use crate::wire;
 
-/// The names of a report line for the small and the large catalog.
+/// The two names of a report line: one for the small catalog and one for the large catalog.
 #[derive(Clone, Copy)]
 pub struct ReportLineNames {
     /// The name for the small catalog.

@@ -34,7 +34,7 @@ pub const HUB_SERVER_LOSS_LINE: &str = "kill -9 of the leader of 3 hub servers, 
 pub const PEAK_RESIDENT_MEMORY: Metric = Metric { name: "peak resident memory", unit: "MiB" };
 /// Local requests that failed while sites were reconnecting.
 pub const FAILED_LOCAL_REQUESTS: Metric = Metric { name: "failed local requests", unit: "requests" };
-/// Sites that lost their connection to a running server.
+/// The number of sites that lost their connection to a hub server even though that server was still running.
 pub const DROPPED_SITES: Metric = Metric { name: "dropped by a running server", unit: "sites" };
 /// Sites that were connected to the killed server.
 pub const MOVED_SITES: Metric = Metric { name: "moved", unit: "sites" };

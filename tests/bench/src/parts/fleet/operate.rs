@@ -1,8 +1,8 @@
 //! Benchmarks fleet operations on a hub: a change for all sites, a staged rollout, queries, the web UI's requests, and
 //! the collection of metrics that a `values` block selects.
 //!
-//! Where possible, a phase polls the simulated sites instead of the hub, because polling the hub would add to its CPU
-//! time.
+//! Where possible, each phase of the benchmark polls the simulated sites instead of the hub, because polling the hub
+//! would add to the hub's CPU time.
 
 use std::io;
 use std::process::Command;
@@ -33,7 +33,7 @@ const VALUES_DELIVERY_LINE: &str = "a values block, until every site has deliver
 /// contain. The requests are timed together.
 type Query = (&'static str, &'static [&'static str], &'static str);
 
-/// The queries of an operator, and the requests of the pages in `agent/endpoints/ui`.
+/// The queries that an operator sends, and the requests that the web UI's pages (`agent/endpoints/ui`) send.
 const FLEET_QUERIES: &[Query] = &[
     (FAILING_SITES_QUERY_LINE, &["/v1/sites?failing&service=till"], "till"),
     (FLEET_SUMMARY_LINE, &["/v1/sites/summary"], "till"),

@@ -167,7 +167,7 @@ struct Site {
 }
 
 impl Site {
-    /// Runs the site. `enrollment` is released after the first attempt to connect.
+    /// Runs the site. The `enrollment` permit is released after the first attempt to connect.
     async fn run(mut self, addresses: Vec<String>, mut enrollment: Option<OwnedSemaphorePermit>) {
         let (mut schedule, mut bundle) = (HubSchedule::new(self.env.random.u64()), Bundle::default());
         let mut replacement: Option<ReplacementConnection> = None;

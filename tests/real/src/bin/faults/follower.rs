@@ -21,8 +21,8 @@ use serde_json::{Value, json};
 
 use crate::record::WorkloadRecorder;
 
-/// The watched prefixes, assigned to the subscribers round-robin. The first prefix covers all keys, the second the keys
-/// of the record writers, and the third the keys that the clients share. The shared keys are removed with recursive
+/// The watched prefixes, assigned to the subscribers round-robin. The first prefix covers all keys. The second covers
+/// the keys of the record writers. The third covers the keys that the clients share, which are removed with recursive
 /// deletes.
 const PREFIXES: [&str; 3] = ["", "record/", "linear/"];
 

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use linear::{Call, Histories, KeyOperation, KeyResponse};
 use real::pool::{Pool, poll_until};
 
-/// The timeout for responses to become correct after all faults are healed.
+/// The time limit for the agents to return correct responses after all faults are healed.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The state shared by all workload clients.
@@ -135,7 +135,7 @@ impl WorkloadRecorder {
         self.inner().counts[0].unanswered += 1;
     }
 
-    /// Records that a write of `value` has started. `None` is a deletion.
+    /// Records that a write of `value` has started. A `value` of `None` stands for a deletion.
     pub fn record_write_started(&self, record: &str, value: Option<u64>) {
         self.inner().ledger.entry(record.to_owned()).or_insert_with(|| vec![None]).push(value);
     }

@@ -81,7 +81,7 @@ fn a_listener_selects_its_certificate_by_sni() {
 }
 
 #[test]
-fn a_gateway_confines_key_files_to_the_key_directory_and_reloads_them() {
+fn a_gateway_reloads_key_files_and_rejects_files_outside_the_key_directory() {
     let [allowed, other] = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let mut mesh = Mesh::with_gateways(&format!("connect {{ gateway_key_dir = {:?} }}", allowed.path()));
     let _backend = mesh.add_instance("api", "api");

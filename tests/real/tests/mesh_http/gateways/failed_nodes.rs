@@ -12,7 +12,8 @@ use super::*;
 /// The upstream port for the service behind the terminating gateway.
 const EXTERNAL_UPSTREAM_PORT: u16 = 9192;
 
-/// The ports that parse HTTP: an upstream, an ingress gateway, and an upstream that leads to a terminating gateway.
+/// The ports whose proxies parse HTTP. They belong to an upstream, an ingress gateway, and an upstream that leads to a
+/// terminating gateway.
 const HTTP_PORTS: [u16; 3] = [UPSTREAM_PORT, HTTP_GATEWAY_PORT, EXTERNAL_UPSTREAM_PORT];
 
 /// Two nodes. `mesh` runs the caller and the gateways, and `other` runs the services.

@@ -69,7 +69,8 @@ impl Mesh {
         poll_until(AGENT_TIMEOUT, "a closed port", || self.open(port).is_err().then_some(()));
     }
 
-    /// Sends an HTTPS request that trusts only `ca`, and returns the body if the request succeeds.
+    /// Sends an HTTPS request with curl, which trusts only the CA certificate `ca`. Returns the body if the request
+    /// succeeds.
     fn curl(&self, host: &str, ca: &Path, more: &[&str]) -> Option<String> {
         let mut curl = Command::new("curl");
         curl.args([

@@ -142,7 +142,7 @@ fn a_gateway_stops_sending_plaintext_on_open_connections_once_a_service_requires
 }
 
 #[test]
-fn a_terminating_gateway_refuses_to_forward_to_its_own_agents_api() {
+fn a_terminating_gateway_refuses_to_forward_to_the_api_of_the_local_agent() {
     let mut mesh = Mesh::with_gateways("");
     register_external(&mesh, "billing", (mesh.agent.address, 8500).into());
     mesh.register_gateway("terminating-gateway", TLS_GATEWAY_PORT);

@@ -40,8 +40,8 @@ pub(super) struct ShopView {
 enum RestoreStep {
     #[default]
     None,
-    /// The hub is being restored, or the operator has not yet confirmed the restore. An update that the hub sent before
-    /// the restore may still arrive until the given time.
+    /// The hub is being restored, or the operator has not yet confirmed the restore. The field is the latest time, in
+    /// microseconds, at which a site may still receive an update that the hub sent before the restore.
     Unconfirmed(u64),
     Confirmed,
 }
@@ -54,7 +54,7 @@ pub(super) struct Ledger {
     revisions: BTreeMap<RevisionId, (Version, Stages)>,
     /// Whether each site has the label `size=large`.
     is_large: [bool; SITES],
-    /// The first and the last time at which the till of a site ran a version.
+    /// The first and the last time at which a site's till ran a version, keyed by version and site.
     till_runs_us: BTreeMap<(Version, usize), Range<u64>>,
     /// The revision, the phase and the number of passed gates of the latest rollout.
     progress: (RevisionId, Phase, usize),

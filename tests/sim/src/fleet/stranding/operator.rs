@@ -21,8 +21,8 @@ use crate::fleet::model::{Node, site_name};
 /// as long before confirming a restore.
 const OPERATOR_REACTION_DELAY: Duration = Duration::from_secs(100);
 
-/// The delay from the start of a rollout until a site is relabeled. Also the polling interval for the hub's listing of
-/// a relabeled site.
+/// The delay from the start of a rollout until a site is relabeled. This is also the interval at which the operator
+/// polls the hub for the status of a relabeled site.
 const LABEL_INTERVAL: Duration = Duration::from_secs(10);
 
 const WINDOW_CLOSURE_MINUTES: u64 = 3;
@@ -128,8 +128,8 @@ impl Run<'_> {
         self.manage(&format!("PUT sites/labels/{}", site_name(site)), labels).map(drop)
     }
 
-    /// Changes a site's label. Checks that the hub lists the site as behind until the site has the items that the new
-    /// label selects.
+    /// Changes a site's label. Checks that the hub reports the site as `Behind` until the site has received the items
+    /// that the new label selects.
     pub(super) fn relabel(&mut self, site: usize, outage: Option<Outage>) -> Result<(), String> {
         self.with_outage(outage, |run| run.toggle_size_label(site))?;
         let deadline_us = self.fleet.ground.clock.deadline_us(WAIT_MAX);

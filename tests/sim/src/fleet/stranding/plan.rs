@@ -24,7 +24,7 @@ pub enum Flaw {
     CrashesTill,
 }
 
-/// The first stage of a rollout. The second stage has all other sites.
+/// Selects the sites in the first stage of a rollout. The second stage contains all other sites.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stages {
     /// All sites get the revision at once.
@@ -38,7 +38,7 @@ pub enum Stages {
 /// What the operator does in an episode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// Rolls out a new revision. The operator undoes a flawed revision that had no stages.
+    /// Rolls out a new revision. If the revision is flawed and was rolled out without stages, the operator undoes it.
     Rollout {
         /// What is wrong with the revision.
         flaw: Option<Flaw>,
@@ -273,9 +273,9 @@ impl TillDowntime {
 impl Outage {
     fn random(change: Change, site: usize, random: &SimRandom) -> Outage {
         let kinds = [OutageKind::Uplink(site), OutageKind::Power(site), OutageKind::Hub];
-        // Only a long outage makes a site revert a revision that was rolled out without stages. With the shorter of the
-        // two lengths below, the uplink returns so soon after the revert that the site blames the revision for the
-        // outage.
+        // If a revision was rolled out without stages, a site reverts it only during a long outage. The outage below
+        // has one of two lengths. The shorter outage ends so soon after the revert that the site blames the revision
+        // for the outage.
         if change == (Change::Rollout { flaw: None, stages: Stages::None }) && random.chance_per_mille(700) {
             let delay = Duration::from_secs(1) + random_delay(random);
             return Outage {

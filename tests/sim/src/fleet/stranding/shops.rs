@@ -76,8 +76,8 @@ impl Shops {
         self.output.path().join(site.to_string())
     }
 
-    /// The contents of the files that a site's till has rendered, by name. Omits temporary files, whose names start
-    /// with a dot: a power cut may leave one behind.
+    /// Returns the contents of a till's rendered files, keyed by file name. Omits temporary files (names that start
+    /// with a dot), because a power cut may leave such a file behind.
     pub fn files(&self, site: usize) -> BTreeMap<String, String> {
         let entries = fs::read_dir(self.directory(site)).expect("a readable directory").flatten();
         let read =
@@ -169,7 +169,8 @@ impl Run<'_> {
         if self.bug == Some(Bug::ServerCountsAsTill) {
             self.give_servers_the_role_of_tills()?;
         }
-        // The times at which the tills leave, at which they stop, and at which the operator makes the change.
+        // Compute three delays: until the tills leave their sites, until the tills stop, and until the operator makes
+        // the change.
         let (leave, stop, change) = match absence.start {
             TillShutdown::PowerCut(lead) => (None, Duration::ZERO, lead),
             TillShutdown::Shutdown(lead) => (Some(Duration::ZERO), LEAVE_TIME, LEAVE_TIME + lead),

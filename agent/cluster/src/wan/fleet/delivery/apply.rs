@@ -32,8 +32,8 @@ use crate::wan::fleet::Fleet;
 /// The delay after a failure.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(300));
 
-/// The delay before a local change to a hub-managed item is reverted. The delay limits how many reverting writes a
-/// local client can cause.
+/// The delay before a local change to a hub-managed item is reverted. Each revert is a write, so the delay limits how
+/// many such writes a local client can cause.
 const REVERT_DELAY: Duration = Duration::from_secs(1);
 
 /// The maximum length of a rejection reason, in characters.
@@ -239,7 +239,7 @@ impl Fleet {
         match self.store_blobs(offer, blobs, false).await {
             Ok(()) if bytes > 0 => tracing::info!(bytes, "downloaded content ahead of the maintenance window"),
             Ok(()) | Err(ApplyError::Superseded) => {}
-            // Only log the error, because a retry would waste traffic on the same content.
+            // Log the error instead of returning it, because a retry would waste traffic on the same content.
             Err(ApplyError::Rejected(error)) => {
                 tracing::warn!(error, "could not download ahead of the maintenance window")
             }

@@ -53,7 +53,8 @@ impl DecodedRevision {
         DecodedRevision { index, revision, bundles, has_placeholders, expanded_bundles, value_checks }
     }
 
-    /// Why the revision cannot be expanded for a site.
+    /// Returns the error that prevents the revision's placeholders from being expanded for a site, if there is such an
+    /// error.
     fn expansion_error(&self, name: &str, site: &Arc<Site>) -> Option<Arc<ExpansionError>> {
         if !self.has_placeholders {
             return None;

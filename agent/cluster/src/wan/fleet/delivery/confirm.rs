@@ -20,8 +20,8 @@ use crate::wan::fleet::Fleet;
 /// The delay before a retry if an outcome could not be recorded.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The monitoring state that is used to decide whether to confirm or revert the applied bundle. The state is valid only
-/// until the bundle or its confirmation record changes.
+/// The state of the monitoring that decides whether the applied bundle is confirmed or reverted. The state becomes
+/// invalid when the bundle or its confirmation record changes.
 struct ConfirmationMonitor {
     index: Index,
     hub: String,
@@ -139,9 +139,10 @@ impl Fleet {
         result
     }
 
-    /// Returns whether the site must confirm `offer` over its existing connection to the hub, instead of a new
-    /// connection. Call this before applying the offer. An uplink test opens a second connection, but some networks
-    /// never allow one. A test that fails for this reason must not be blamed on the bundle.
+    /// Returns whether the site must confirm `offer` over its existing connection to the hub, instead of over a new
+    /// connection. Call this method before applying the offer. Confirmation normally tests the uplink by opening a
+    /// second connection, but some networks never allow a second connection. On such a network, the failed test must
+    /// not be blamed on the bundle.
     ///
     /// # Errors
     /// The site has already reverted this offer, and the hub is still unreachable.

@@ -10,8 +10,8 @@
 //! confirm.rs  at the site: the leader confirms a new bundle, or returns to the last confirmed one
 //! ```
 //!
-//! Before it sends an update, a hub server confirms with its leader that its state is current. A site therefore never
-//! needs to compare indexes, and needs no special handling for a hub that was restored from a backup.
+//! Before a hub server sends an update, it confirms with the Raft leader that its own state is current. A site
+//! therefore never needs to compare indexes, and needs no special handling for a hub that was restored from a backup.
 
 mod apply;
 mod bundles;

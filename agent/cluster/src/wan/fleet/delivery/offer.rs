@@ -56,11 +56,11 @@ impl Fleet {
                 match window.is_some() && from.items != to.items {
                     true => NextOffer {
                         source: None,
-                        prefetch: self.prefetch_blobs_for_target(state, site, offered, &bundle).await,
+                        prefetch: self.blobs_to_prefetch_for_target(state, site, offered, &bundle).await,
                     },
                     false => NextOffer {
                         source: Some(target),
-                        prefetch: self.prefetch_blobs_for_rollout(state, site, &bundle).await,
+                        prefetch: self.blobs_to_prefetch_for_rollout(state, site, &bundle).await,
                     },
                 }
             }
@@ -69,7 +69,8 @@ impl Fleet {
     }
 
     /// Whether a site's maintenance window closed before the site reported that it had applied the offered change. If
-    /// the change keeps the same revision, it counts as not applied, because a report cannot show such a change.
+    /// the offered items changed but the revision did not, the change counts as not applied, because a report cannot
+    /// show such a change.
     pub(super) fn has_offer_expired(&self, site: &str, offered: &StreamOfferState) -> bool {
         if !self.has_windows() {
             return false;
@@ -82,7 +83,7 @@ impl Fleet {
     }
 
     /// The blobs to prefetch while a site's target revision waits for the site's maintenance window.
-    async fn prefetch_blobs_for_target(
+    async fn blobs_to_prefetch_for_target(
         &self,
         state: &Arc<State>,
         site: &str,
@@ -90,8 +91,8 @@ impl Fleet {
         target: &Arc<SiteBundle>,
     ) -> Vec<BlobRef> {
         // Prefetch nothing if the site has rejected or reverted the target, because another offer would clear the
-        // site's rejection. A revert may not have been reported yet. In that case the report still lists the target as
-        // applied, but `offered` has a different revision.
+        // site's rejection. Also detect a revert that the site has not reported yet: the report then still lists the
+        // target as applied, while `offered` has a different revision.
         let revision = target.position.revision;
         let has_refused = self.report(site).is_some_and(|stored| {
             let has_reverted = stored.report.applied == revision && offered.version.revision != revision;
@@ -105,7 +106,7 @@ impl Fleet {
     }
 
     /// The blobs to prefetch for a rollout that has not selected the site yet.
-    async fn prefetch_blobs_for_rollout(&self, state: &Arc<State>, site: &str, target: &SiteBundle) -> Vec<BlobRef> {
+    async fn blobs_to_prefetch_for_rollout(&self, state: &Arc<State>, site: &str, target: &SiteBundle) -> Vec<BlobRef> {
         let upcoming = self.upcoming_bundle(state, site).await;
         upcoming.map(|upcoming| prefetch::select(&upcoming.bundle.items, Some(&target.blobs))).unwrap_or_default()
     }

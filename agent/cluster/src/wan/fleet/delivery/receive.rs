@@ -70,8 +70,8 @@ impl Drop for OfferGuard<'_> {
 }
 
 impl Fleet {
-    /// Receives the desired state over a connection to `hub`, whenever that hub is this site's provider of desired
-    /// state.
+    /// Receives the desired state over a connection to `hub`, during the periods in which this site takes its desired
+    /// state from that hub.
     pub(in crate::wan::fleet) async fn subscribe_to_desired_state(&self, hub: &str, uplink: &Uplink) -> Infallible {
         resubscribe(|| async {
             loop {

@@ -104,8 +104,8 @@ impl Fleet {
     }
 
     /// Returns the terms that are sent with the offer of a revision. The terms list the undone revisions only if
-    /// `is_change` is set. A site that merely reconnects does not need that list, because only a change can be
-    /// reverted.
+    /// `is_change` is set. A site that merely reconnects does not need that list, because it applies no change and so
+    /// has nothing to revert.
     fn terms(&self, state: &State, revision: RevisionId, is_change: bool) -> Terms {
         let Some(targets) = self.current_targets(state) else { return Terms::default() };
         let undone = targets.rollout().undone_revisions().filter(|_| is_change).collect();
@@ -145,8 +145,8 @@ impl Fleet {
     }
 
     /// Whether `blob` is a release file in the site's own bundle. Checks both the target revision and the stable
-    /// revision, because the site still runs the stable revision while delivery is on hold, or while the target is
-    /// waiting or has been rejected.
+    /// revision. The stable revision matters because the site still runs it while delivery is on hold, or while the
+    /// target is waiting or has been rejected.
     pub(in crate::wan::fleet) async fn is_release_file_of_site(&self, site: &str, blob: &BlobRef) -> bool {
         let (state, bundles) = (self.deps.store.snapshot(), &self.delivery.bundles);
         let Some(record) = self.site(site) else { return false };

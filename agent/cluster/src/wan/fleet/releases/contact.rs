@@ -48,7 +48,7 @@ impl Fleet {
         let (mut stream, _) = route.open(hub).await?;
         let request = trailer::encode(&ReleaseRequest::ReleaseRevision(revision));
         write(&mut stream, &SiteRequest::Ping, &request).await?;
-        // The response to a ping is encoded as zero bytes, so the whole message is the trailer.
+        // A ping's own response is empty on the wire, so the whole message is the trailer.
         let reply = read_up_to(&mut stream, REPLY_BYTES_MAX).await?;
         let stability: Option<RevisionStability> = trailer::decode(&reply).map_err(io::Error::other)?;
         let RevisionStability { is_stable, restarts } = stability.unwrap_or_default();

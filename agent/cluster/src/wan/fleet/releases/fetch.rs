@@ -133,8 +133,8 @@ impl Fleet {
             self.remove_replaced_release_files().await;
         }
         match self.download_from_any_source(blob, ChunkScope::Partial).await {
-            // Retry with complete files only. The damage may come from another server's partial file, which has not
-            // been verified against a digest.
+            // Retry, and this time copy only from complete files. The damaged data may have come from another server's
+            // partial file, which has not been verified against a digest.
             Err(FetchError::Damaged) => self.download_from_any_source(blob, ChunkScope::Complete).await,
             result => result,
         }
@@ -197,7 +197,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn decode_chunk_detects_an_old_hub_by_its_empty_reply_and_discards_remote_error_text() {
+    fn an_empty_chunk_reply_indicates_an_old_hub_and_remote_error_text_is_discarded() {
         let decode = |reply: ChunkReply, data: &[u8]| {
             decode_chunk(&Bytes::from([&postcard::to_allocvec(&reply).unwrap()[..], data].concat()))
         };

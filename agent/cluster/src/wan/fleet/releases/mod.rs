@@ -7,9 +7,9 @@
 //! contact.rs    a node's test of its path to the hub
 //! ```
 //!
-//! A server serves nodes and sites only from its own complete files. A request for a missing file queues a transfer and
-//! waits briefly. A slow uplink therefore does not hold a request open, and the transfer continues when a node stops
-//! waiting.
+//! A server sends chunks to nodes and sites only from complete files in its own store. If a requested file is missing,
+//! the server queues a transfer and waits for it only briefly. A slow uplink therefore does not hold a request open,
+//! and the transfer continues when a node stops waiting.
 
 mod contact;
 mod fetch;

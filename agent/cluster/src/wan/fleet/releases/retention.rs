@@ -13,7 +13,8 @@ use tokio::time::{sleep, sleep_until};
 
 use crate::wan::fleet::Fleet;
 
-/// The delay before each sweep, so that one sweep covers all changes of a `lictor fleet apply`.
+/// The delay before each sweep for unused files. The delay lets one sweep cover all changes that a `lictor fleet apply`
+/// command makes.
 const SWEEP_DELAY: Duration = Duration::from_secs(60);
 
 impl Fleet {

@@ -109,7 +109,8 @@ impl ReceivedValues {
         result
     }
 
-    /// Visits every site that has values. Holds the lock for one site at a time, and yields in between.
+    /// Visits every site that has values. Takes the lock separately for each site, and yields to other tasks after each
+    /// batch of sites.
     async fn for_each_site(&self, mut visit: impl FnMut(&ServerName, &mut BTreeMap<ServerName, RecentValues>)) {
         let names: Vec<ServerName> = self.table.lock().sites.keys().cloned().collect();
         for slice in names.chunks(SITES_BETWEEN_YIELDS) {
@@ -176,8 +177,8 @@ impl Fleet {
         let record = self.site(site).ok_or(io::ErrorKind::PermissionDenied)?;
         let unacknowledged = batch.split_off_after(acknowledged_sequence);
         let new = self.values.update(site, now_ms, |values| {
-            // `batch` holds the values that the site has sent before. Store them but do not forward them again, because
-            // the remote write receiver would reject them as out of order.
+            // After the split, `batch` holds only the values that the site has sent before. Store these values but do
+            // not forward them again, because the remote write receiver would reject them as out of order.
             values.record(values_instance, batch, head.pause_s, now_ms);
             values.record(values_instance, unacknowledged, head.pause_s, now_ms)
         });

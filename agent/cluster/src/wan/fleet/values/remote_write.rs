@@ -41,7 +41,7 @@ pub struct RemoteWriteSettings {
     pub ca_file: Option<PathBuf>,
 }
 
-/// Why a request got no response. No message contains the URL or a credential.
+/// Why a request got no response. The error messages contain neither the URL nor a credential.
 #[derive(Debug, thiserror::Error)]
 enum AttemptError {
     #[error("could not read {}: {cause}", .path.display())]

@@ -155,7 +155,8 @@ impl Fleet {
             Ok((read_up_to(&mut stream, RESPONSE_BYTES_MAX).await?, stream))
         };
         let (response, stream) = with_transfer_timeout(0, exchange).await?;
-        // The response to a ping has an empty encoding, so the whole message is the trailer.
+        // The request was sent as a ping, and a ping's response has a length of zero. The whole message is therefore
+        // the trailer.
         let ValueStreamAccepted { has_no_values } =
             trailer::decode(&response).map_err(io::Error::other)?.ok_or(SendError::Unsupported)?;
         if has_no_values {

@@ -28,8 +28,8 @@ struct Fallback {
     /// Whether the hub has undone the revision.
     #[serde(default)]
     is_undone: bool,
-    /// The last confirmed bundle, if this fallback is itself unconfirmed. A site reverts to its previous bundle before
-    /// it tries the confirmed bundle, because the older, confirmed bundle may lack the file that repairs the uplink.
+    /// The last confirmed bundle, if this fallback is itself unconfirmed. A site reverts to this fallback first and to
+    /// the confirmed bundle second, because the confirmed bundle is older and may lack a file that the uplink needs.
     #[serde(default)]
     next: Option<Box<Fallback>>,
 }
@@ -70,8 +70,8 @@ impl Fallback {
         }
     }
 
-    /// Loads the fallback if the applied bundle is unconfirmed. The fallback document is not trusted without that
-    /// check, because a leader of version 0.7 may have left an outdated document behind.
+    /// Loads the stored fallback, or returns `None` if the applied bundle is already confirmed. The existence of the
+    /// fallback document is not enough, because a leader of version 0.7 may have left an outdated document behind.
     fn load(state: &State) -> Option<Fallback> {
         state.bundle_confirmation().unconfirmed?;
         serde_json::from_str(&state.document(Collection::Applied, FALLBACK_ID).value?.text).ok()
@@ -152,8 +152,8 @@ pub fn apply_offer_command(
     let attempt = Attempt {
         rollout: terms.rollout,
         timeout: Timeout { seconds: terms.timeout_seconds, is_last_resort: false },
-        // If the applied bundle is unconfirmed, keep the `trusts_open_connection` of its attempt, because that bundle
-        // may itself be the reason why new connections fail.
+        // If the currently applied bundle is unconfirmed, copy `trusts_open_connection` from that bundle's attempt and
+        // ignore the caller's value. The unconfirmed bundle may itself be the reason why new connections fail.
         trusts_open_connection: current.unconfirmed.map_or(trusts_open_connection, |last| last.trusts_open_connection),
         ..Attempt::default()
     };
@@ -173,7 +173,7 @@ pub fn apply_offer_command(
 /// Why a site cannot revert to its fallback bundle.
 #[derive(Debug, thiserror::Error)]
 pub enum RevertError {
-    /// A leader of version 0.7 has deleted the content.
+    /// The content of the fallback bundle is missing, because a leader of version 0.7 has deleted it.
     #[error("the content of the previous revision is no longer stored")]
     MissingContent,
     /// The site's configuration has changed and rejects the bundle. The string is the reason for the rejection.
@@ -216,8 +216,8 @@ fn revert_command(
     let attempt = Attempt { timeout: Timeout { is_last_resort: false, ..attempt.timeout }, ..attempt };
     let (applied, next, is_undone) = (state.applied_bundle(), fallback.next.take(), fallback.is_undone);
     let (hub, bundle) = fallback.restore(applied.clone());
-    // When reverting to an undone revision, make the bundle that is being reverted the next fallback. The site keeps
-    // the undone revision only if that revision repairs the uplink.
+    // If the revert restores a revision that the hub has undone, the currently applied bundle becomes the next
+    // fallback. The site keeps the undone revision only if that revision repairs the uplink.
     let next = is_undone.then(|| Fallback::between(&bundle, record.hub.clone(), &applied)).or(next.map(|next| *next));
     if !bundle.items.values().all(|content| state.has_blob(content)) {
         return Err(RevertError::MissingContent);

@@ -15,9 +15,10 @@
 //! bad. The undo itself may have cut the uplink, so the site does try the undone revision after hours without contact
 //! with its hub. The site keeps that revision only if the uplink then recovers.
 //!
-//! The [`Confirmation`] has its own document, because a change of the applied bundle's record makes nodes run their
-//! checks again. The document needs no feature level, because it names the bundle that it describes. If a leader of
-//! version 0.7 applies another bundle, the document does not match that bundle and is ignored.
+//! The [`Confirmation`] is stored in its own document and not in the applied bundle's record, because every change to
+//! that record makes nodes run their checks again. The document is safe to use at any feature level, because it names
+//! the bundle that it describes. If a leader of version 0.7 applies another bundle, the document does not match that
+//! bundle and is ignored.
 
 mod commands;
 mod node;
@@ -136,7 +137,8 @@ impl SettleTracker {
         self.settled_since = is_settled.then(|| self.settled_since.unwrap_or(now));
     }
 
-    /// Returns when the commands finished running, or the deadline for waiting if they have not finished by then.
+    /// Returns the time at which the commands finished running, but no later than `SETTLE_TIME_MAX` after the start.
+    /// Returns that deadline if the commands are still running.
     fn end(&self) -> Instant {
         let latest = self.started + SETTLE_TIME_MAX;
         self.settled_since.map_or(latest, |since| since.min(latest))
@@ -251,8 +253,8 @@ impl Confirmation {
     /// bundle or the rollout has changed since the revert.
     pub fn revert_of(&self, OfferedBundle { hub, bundle, terms }: OfferedBundle<'_>) -> Option<&Revert> {
         self.revert.as_ref().filter(|revert| {
-            // Without a rollout ID from the hub, assume a new rollout only if the hub has offered a different bundle
-            // since the revert.
+            // If the hub sends no rollout ID, treat the offer as part of the same rollout, unless the hub has offered a
+            // different bundle since the revert.
             let is_same_rollout =
                 if terms.rollout == 0 { !revert.is_withdrawn } else { terms.rollout == revert.attempt.rollout };
             is_same_rollout

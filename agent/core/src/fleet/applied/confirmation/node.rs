@@ -34,8 +34,8 @@ enum SuspensionCause {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Timers {
     settling: SettleTracker,
-    /// Whether the node reached a leader in its last connectivity test, and the time since which all tests have had the
-    /// same result.
+    /// The result of the node's last connectivity test (true if the node reached a leader), and the time at which the
+    /// tests started to give that result.
     contact: Option<(bool, Instant)>,
 }
 

@@ -68,9 +68,9 @@ impl Site {
         Watch::new(&self.confirmation(), self.revision(), at(0), 0)
     }
 
-    /// Runs a `Watch` to completion, and records its outcome. All nodes have already run the bundle's commands.
-    /// `uplink` maps a time in seconds to the result of an uplink test at that time. Returns the outcome and its time
-    /// in seconds.
+    /// Runs a `Watch` to completion, and records its outcome. The `Watch` is told that all nodes have already run the
+    /// bundle's commands. `uplink` maps a time in seconds to the result of an uplink test at that time. Returns the
+    /// outcome, and the time in seconds at which the `Watch` reached that outcome.
     fn conclude(&mut self, uplink: impl Fn(u64) -> Reachability) -> (Outcome, u64) {
         let (mut watch, mut now) = (self.watch().unwrap(), at(0));
         let nodes = single_node_states(self.revision(), true, Vec::new());

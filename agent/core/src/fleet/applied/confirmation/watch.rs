@@ -120,7 +120,7 @@ impl Watch {
         if let Goal::Retry(at) = self.goal {
             return if now < at { Step::Wait(at) } else { Step::Conclude(Outcome::RetryDue) };
         }
-        // A node's suspension of the bundle does not trigger a revert if the fallback is a revision that the hub has
+        // If a node has suspended the bundle, revert the bundle, unless the fallback is a revision that the hub has
         // undone. The suspension already protects that node, so there is no reason to return the whole site to the
         // undone revision.
         let follows_nodes = self.goal == Goal::Confirm && !self.attempt.timeout.is_last_resort;
@@ -156,7 +156,8 @@ impl Watch {
         self.goal == Goal::Confirm && self.blocked_tests >= FAILED_TESTS_MIN
     }
 
-    /// Whether a node has run the commands of the applied revision, or is not worth waiting for.
+    /// Whether the leader can stop waiting for a node: the node has run the commands of the applied revision, has
+    /// failed, is too old, or has not reported its status in time.
     fn is_settled(&self, node: &NodeState) -> bool {
         match node {
             NodeState::Reported(status) => status.revision == self.revision && status.settled,

@@ -15,13 +15,14 @@ const SAMPLE_FINGERPRINT: &str = "0000000000000000000000000000000000000000000000
 /// What surrounds a placeholder.
 #[derive(Clone, Debug)]
 pub(super) enum Context {
-    /// Text in an unknown format. Between double quotes, a value must not be able to end the string.
+    /// Text in an unknown format. If the placeholder is between double quotes, its value must not contain anything that
+    /// could end the quoted string.
     Text { is_quoted: bool },
     /// A place with its own syntax, such as a URL, an address or a path.
     Word,
     /// An entry of `tls_pins`.
     Fingerprint,
-    /// A string in a key whose value is JSON.
+    /// A JSON string within the value of a KV key.
     JsonString,
     /// A field in which the node resolves `${secret:NAME}`.
     PluginConfig,

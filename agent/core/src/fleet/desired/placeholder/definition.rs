@@ -71,7 +71,8 @@ fn builtin_template_delimiters(kind: ItemKind, fields: &Map<String, Value>) -> O
     })
 }
 
-/// The context of all strings below a field, if the field determines it.
+/// Returns the context that the field `name` imposes on all strings nested in the field, or `None` if the field imposes
+/// no context.
 fn context_of_field(name: &str) -> Option<Context> {
     match name.to_ascii_lowercase().as_str() {
         "meta" | "tags" | "notes" => Some(Context::Text { is_quoted: false }),

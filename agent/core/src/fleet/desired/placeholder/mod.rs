@@ -21,7 +21,8 @@ use super::ItemKind;
 use crate::fleet::{Labels, is_valid_name};
 use context::{Context, contexts_in_key, escape_for_json};
 
-/// Stands for a placeholder while content is parsed. Unicode reserves this code point for such internal uses.
+/// The character that replaces each placeholder while content is parsed. Unicode reserves this code point for such
+/// internal uses.
 const MARKER: char = '\u{fdd0}';
 
 /// The placeholder values that are used to validate content without a specific site: a number, an address and a
@@ -125,7 +126,7 @@ impl Pattern {
         self.placeholders.len()
     }
 
-    /// The size of the content at a site.
+    /// Returns the size of the content after expansion with the values of `site`.
     ///
     /// # Errors
     /// [`ValueError`].
@@ -136,7 +137,7 @@ impl Pattern {
         Ok((values + self.literals.iter().map(String::len).sum::<usize>()) as u64)
     }
 
-    /// The content at a site.
+    /// Returns the content with each placeholder replaced by its value at `site`.
     ///
     /// # Errors
     /// [`ValueError`].
@@ -202,8 +203,8 @@ pub fn mentions_placeholder(content: &[u8]) -> bool {
     text.contains("${site}") || text.contains("${label.")
 }
 
-/// Replaces each placeholder of `text` with [`MARKER`], and appends it to `placeholders`. `find_contexts` receives the
-/// marked text, and returns the context of each marker.
+/// Replaces each placeholder of `text` with [`MARKER`], and appends the placeholder to `placeholders`. `find_contexts`
+/// receives the marked text, and returns the context of each marker.
 fn mark_placeholders(
     text: &str,
     placeholders: &mut Vec<Placeholder>,

@@ -27,8 +27,9 @@ impl Delimiters {
         !has_spaces && (!self.right.starts_with(may_continue_token) || self.right.starts_with("--"))
     }
 
-    /// Returns template source that prints `value`. The value is written literally, unless it could form part of a
-    /// delimiter or a neighboring action could trim its whitespace.
+    /// Returns template source that prints `value`. The value is written literally if that is safe. If the value could
+    /// form part of a delimiter, or if a neighboring action could trim its whitespace, the value is written as a quoted
+    /// string in an action.
     pub(super) fn escape_for_template<'a>(&self, value: &'a str, follows_space: bool) -> Cow<'a, str> {
         let Delimiters { left, right } = self;
         if !value.contains(|c: char| left.contains(c)) && value.trim() == value {

@@ -62,7 +62,7 @@ fn a_label_cannot_break_out_of_a_quoted_string_if_the_text_format_is_unknown() {
 }
 
 #[test]
-fn only_descriptive_fields_of_a_definition_accept_any_text() {
+fn a_definition_accepts_arbitrary_label_values_only_in_descriptive_fields() {
     let service = |text: &str| json!({"name": "a", "tags": [text], "meta": {"city": text}, "check": {"notes": text}});
     assert_eq!(expand_body(ItemKind::Service, &service("${label.x}"), "\"} \\"), Ok(service("\"} \\")));
     let check = |host: &str| json!({"id": "a", "http": format!("http://{host}/health")});

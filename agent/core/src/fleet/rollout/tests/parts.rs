@@ -36,7 +36,7 @@ fn stage_names(hub: &SimulatedHub) -> Vec<String> {
 }
 
 #[test]
-fn an_added_stage_limits_a_faulty_change_to_one_site_if_the_first_stage_lacks_the_affected_nodes() {
+fn an_added_stage_limits_a_faulty_change_to_one_site_if_the_first_stage_cannot_test_it() {
     let mut hub = start_kiosk_change(&["s5", "s6", "s7"], |site| site.breaks_on = Some(1));
     hub.run_for_seconds(60);
     assert_eq!((hub.phase_and_stage(), hub.sites_that_ran(1)), ((Phase::Undone, 1), 3));

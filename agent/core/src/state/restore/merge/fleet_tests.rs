@@ -65,7 +65,7 @@ fn a_restored_hub_assigns_no_revision_to_sites_until_the_stable_revision_is_conf
 }
 
 #[test]
-fn confirming_a_restore_advances_the_targets_index_even_if_two_restores_share_an_index() {
+fn confirming_a_restore_advances_the_revision_targets_index_even_if_two_restores_share_an_index() {
     let mut backup = hub(SAFE_ROLLOUTS).state;
     for _ in 0..2 {
         let mut new = cluster("new", SAFE_ROLLOUTS);
@@ -78,7 +78,7 @@ fn confirming_a_restore_advances_the_targets_index_even_if_two_restores_share_an
 }
 
 #[test]
-fn a_restored_hub_accepts_only_unstaged_rollouts_while_delivery_is_on_hold() {
+fn a_restored_hub_rejects_staged_rollouts_while_revision_delivery_is_on_hold() {
     let mut hub = hub(SAFE_ROLLOUTS);
     let backup = hub.state.clone();
     restore(&mut hub, &backup);

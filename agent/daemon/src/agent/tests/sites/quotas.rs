@@ -81,7 +81,8 @@ async fn all_sites_share_128_mib_of_buffers() {
     );
 }
 
-/// Starts a hub that lets all sites reach each other, and joins a site that never responds to requests on its own.
+/// Starts a hub that lets all sites reach each other, and adds a site named `silent`. That site responds to a request
+/// only when the test sends the response.
 async fn hub_with_a_silent_site() -> (SecuredServer, Invitation, RawSite) {
     let (hub, invitation) = start_hub(false).await;
     let policy = json!({"To": {"name": "*"}, "Rules": r#"key "a" { policy = "read" }"#});

@@ -253,7 +253,8 @@ impl<'a> AssignmentDraft<'a> {
         self.insert_content(ItemKind::Key, &format!("{VALUES_KEY_PREFIX}{name}"), content, line)
     }
 
-    /// Stores a release as one key for each of its parts. The text is signed, so placeholders are not expanded.
+    /// Stores a release as one key for each of its parts. Placeholders in the release's text are not expanded, because
+    /// that text is signed.
     fn read_release_field(&mut self, node: Node) -> Result<(), LineError> {
         let (line, empty) = (node.line, self.contents.add(Vec::new()));
         for path in release_paths(node)? {
@@ -362,8 +363,8 @@ impl<'a> AssignmentDraft<'a> {
         Ok((plugin, release))
     }
 
-    /// Reads a file and its `.sig` file. If the file is a release, `component` identifies the plugin component of that
-    /// release.
+    /// Reads a file and its `.sig` file. If the file is a plugin release, `component` refers to the WebAssembly
+    /// component that the release describes.
     fn read_signed_file(&mut self, path: &str, component: Option<BlobRef>) -> Result<SignedBlob, String> {
         let (file, beside) = (self.tree.read(path, item_bytes_max(ItemKind::PluginFile))?, format!("{path}.sig"));
         let signature =

@@ -29,7 +29,8 @@ use scripts::Script;
 use syntax::{Block, LineError, error, labeled_blocks, unknown_field_error};
 use tree::Tree;
 
-/// The subdirectory whose `.hcl` and `.json` files are content instead of configuration.
+/// The name of the subdirectory for content files. The `.hcl` and `.json` files in this subdirectory are not read as
+/// configuration.
 const CONTENT_DIRECTORY: &str = "files";
 
 /// A line of a file. Line 0 stands for the whole file or directory.

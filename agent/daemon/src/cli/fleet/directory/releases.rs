@@ -1,4 +1,5 @@
-//! Reads and verifies the release directories that `release` fields name. Their files are hashed as streams.
+//! Reads and verifies the release directories that are named in `release` fields. The files in these directories are
+//! hashed as streams.
 
 use std::collections::BTreeMap;
 use std::fs::File;

@@ -21,7 +21,8 @@ type Fields = Vec<(String, Node)>;
 pub struct Script {
     /// The text, as the plugin receives it.
     pub text: String,
-    /// The script's own file, or the line of the attribute that contains the script.
+    /// The location of the script: either a separate script file, or the line of the attribute that contains the
+    /// script.
     location: Location,
 }
 

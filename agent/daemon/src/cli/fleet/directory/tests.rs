@@ -1,4 +1,5 @@
-//! Tests of fleet directories on disk: their items, their errors, and the files that they must not be able to read.
+//! Tests of loading a fleet directory from disk: the resulting items, the errors, and the files that the loader must
+//! refuse to read.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -305,7 +306,7 @@ fn write_release(root: &TempDir, name: &str, manifest: &Manifest, keys: &[Signin
 }
 
 #[test]
-fn each_part_of_an_assigned_release_is_stored_as_a_key_and_unassigned_releases_are_ignored() {
+fn release_parts_are_stored_as_separate_keys_and_unassigned_releases_are_ignored() {
     let fleet = br#"
         assignment "all" { release = "releases/0.8.1" }
         site "shop" { release = ["binary", "fragment/"] }"#;

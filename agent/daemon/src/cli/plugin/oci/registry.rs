@@ -110,8 +110,8 @@ impl Registry {
         Ok(Some(self.require_success(response, "download the list of referrers")?.body))
     }
 
-    /// Uploads a manifest or an index under a tag or under its digest. Returns whether the registry has processed the
-    /// upload's `subject` field, and so recorded the upload as a referrer.
+    /// Uploads a manifest or an index under a tag or under its digest. Returns `true` if the registry has processed the
+    /// `subject` field, which means that the registry has recorded the upload as a referrer.
     pub(super) async fn put_manifest(
         &mut self,
         reference: &str,

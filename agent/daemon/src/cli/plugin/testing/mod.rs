@@ -36,7 +36,7 @@ pub const FLAGS: &[FlagSpec] = &[MEMORY_FLAG, CPU_FLAG, WALL_FLAG, PLUGIN_DIR_FL
 /// The test file that is used if the command line names no file.
 const DEFAULT_FILE: &str = "tests.hcl";
 
-/// The datacenter and node that notifiers and renderers are told about.
+/// The datacenter name and node name that a test passes to notifiers and renderers.
 const DATACENTER: &str = "dc1";
 const NODE: &str = "example-node";
 
@@ -60,8 +60,8 @@ pub fn test(call: &mut Invocation) -> Result<(), Failure> {
 struct Runner {
     http: Arc<HttpServers>,
     limits: Limits,
-    /// The number of tests that have started. The number identifies a test's saved state, so that no two tests share
-    /// state.
+    /// The number of tests that have started. Each test uses the current count as the key of its saved plugin state, so
+    /// that no two tests share state.
     started: u64,
 }
 
@@ -112,7 +112,7 @@ impl Runner {
         let (network, directories) = (peers.grants(), case.directories.clone());
         self.http.start_test(&case.http);
         self.started += 1;
-        let attempt = TestRun {
+        let attempt = ConfiguredPlugin {
             plugin,
             case,
             grants: Grants { network, directories, state: true, ..Grants::default() },
@@ -137,7 +137,7 @@ impl Runner {
 }
 
 /// A plugin with the settings of one test.
-struct TestRun<'a> {
+struct ConfiguredPlugin<'a> {
     plugin: &'a Plugin,
     case: &'a Case,
     grants: Grants,
@@ -146,10 +146,10 @@ struct TestRun<'a> {
     config: String,
 }
 
-impl TestRun<'_> {
+impl ConfiguredPlugin<'_> {
     /// Runs the plugin once. Returns the result as a check outcome, and the operations that were denied during the run.
     async fn run(&self, world: World) -> Result<(CheckOutcome, Vec<String>), String> {
-        let TestRun { plugin, case, grants, limits, subject, config } = self;
+        let ConfiguredPlugin { plugin, case, grants, limits, subject, config } = self;
         match world {
             World::HealthCheck => to_outcome(plugin.check(grants, limits, subject, config).await, |outcome| outcome),
             World::Notifier => {

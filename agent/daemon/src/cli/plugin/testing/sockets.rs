@@ -28,7 +28,7 @@ const FINAL_READ_GRACE_PERIOD: Duration = Duration::from_millis(200);
 #[derive(Clone)]
 pub(super) struct Exchange {
     address: String,
-    /// The bytes that the peer waits for. They need only occur somewhere in the data that the plugin sends.
+    /// The bytes that the peer waits for. These bytes may occur anywhere in the data that the plugin sends.
     request: Vec<u8>,
     response: Vec<u8>,
     /// Whether a TCP peer closes the connection after the response.
@@ -109,8 +109,8 @@ impl Peers {
             started.tasks.spawn_local(serve_tcp(listener, dialog));
         }
         for (declared, dialog) in dialogs_by_address(udp) {
-            // If TCP is declared for the same address, reuse its port, because one address in the config must serve
-            // both protocols.
+            // If a `tcp` block declares the same address, bind UDP to the TCP listener's port, because one address in
+            // the config must serve both protocols.
             let tcp_port = started.peers.iter().find(|peer| peer.declared == declared).map(|peer| peer.local.port());
             let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, tcp_port.unwrap_or(0))).await?;
             started.peers.push(Peer { declared, local: socket.local_addr()?, dialog: Rc::clone(&dialog) });

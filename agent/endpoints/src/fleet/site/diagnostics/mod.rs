@@ -87,8 +87,8 @@ fn parse_subject(request: &Request) -> Result<Subject, ApiError> {
 /// empty.
 fn select_nodes(api: &ServerApi, request: &Request) -> Result<Vec<(String, Option<Member>)>, ApiError> {
     let (state, roster) = (api.store.snapshot(), api.gossip.roster());
-    // Start with the agents in the catalog. After a restart, the gossip member list lacks the agents that have not
-    // rejoined.
+    // Start with the agents in the catalog, because after a restart the gossip member list lacks the agents that have
+    // not rejoined.
     let agents = state.nodes.iter().filter(|(folded, _)| state.checks.find(folded, SERF_HEALTH).is_some());
     let mut nodes: BTreeMap<String, (String, Option<Member>)> =
         agents.map(|(_, node)| (fold_case(&node.name), (node.name.clone(), None))).collect();

@@ -25,7 +25,8 @@ use crate::fleet::site::node_status::{StatusError, authorize_node};
 use crate::fleet::site::node_values::is_server_too_old_for_node_values;
 use crate::{Api, ServerApi};
 
-/// The size limit for the payload of a request, in bytes. The payload is empty, or a query's ID and its reply as JSON.
+/// The size limit for the payload of a request, in bytes. The payload is either empty or contains a query's ID and the
+/// reply to that query as JSON.
 const PAYLOAD_BYTES_MAX: usize = RESPONSE_BYTES_MAX + 64;
 
 /// The time after which a node replaces its open request, whose connection may have died unnoticed.
@@ -33,7 +34,7 @@ const REQUEST_LIFETIME: Duration = Duration::from_secs(600);
 
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(8));
 
-/// A [`Query`] as JSON, or no bytes if the node should send its request to a new leader.
+/// A [`Query`] as JSON, or an empty vector if the node should send its request to a new leader.
 type PollResult = Result<Vec<u8>, StatusError>;
 
 /// Answers the leader's queries while `fleet.allow_diagnostics` is set. Runs until the future is dropped.

@@ -38,7 +38,7 @@ struct PendingQuery {
 }
 
 impl Diagnostics {
-    /// Creates the state of an agent with this value of `fleet.allow_diagnostics`.
+    /// Creates an agent's diagnostics state. `is_allowed` is the initial value of `fleet.allow_diagnostics`.
     pub fn new(is_allowed: bool) -> Diagnostics {
         Diagnostics {
             is_allowed: watch::Sender::new(is_allowed),
