@@ -158,14 +158,18 @@ fn rendering_against_lictor_and_consul_gives_the_same_files() {
             put(agent.address, "/v1/agent/service/register", &service);
         }
         write_config_file(folder.path(), "all.ctmpl", text);
-        // The services reach the catalog shortly after they are registered with the agent.
-        poll_until(AGENT_TIMEOUT, "both instances and the server's own service", || {
+        let render_once = || {
             let done =
                 template_command(folder.path(), agent.address, &["-template", "all.ctmpl:all", "-once"]).output();
             assert_eq!(exit_code_and_stderr(&done.expect("the binary can be started")), (Some(0), String::new()));
-            let file = fs::read_to_string(folder.path().join("all")).expect("it was rendered");
-            file.contains(" has 3\n").then_some(file)
-        })
+            fs::read_to_string(folder.path().join("all")).expect("it was rendered")
+        };
+        // The services reach the catalog shortly after they are registered with the agent.
+        poll_until(AGENT_TIMEOUT, "both instances and the server's own service", || {
+            render_once().contains(" has 3\n").then_some(())
+        });
+        // Render again, because the other queries of the last run may have preceded the last registration.
+        render_once()
     };
     let ours = render(Binary::Lictor);
     assert_eq!(ours, render(Binary::Consul));
