@@ -110,6 +110,26 @@ impl HostMemory {
     }
 }
 
+/// The resident memory of a process, in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ResidentMemory {
+    /// All resident pages.
+    pub total_bytes: u64,
+    /// The part of the total that is mapped from files, mainly from the binary.
+    pub file_bytes: u64,
+}
+
+impl ResidentMemory {
+    /// Returns the memory use that counts toward `limit_bytes`. Mapped files count for at most a quarter of the limit.
+    ///
+    /// The agent needs room for its code. But the kernel also maps code that never runs, depending on the page size and
+    /// the page cache, and evicts it only when the whole host is short of memory. Shedding load cannot free those pages.
+    #[must_use]
+    pub fn used_bytes(self, limit_bytes: u64) -> u64 {
+        self.total_bytes.saturating_sub(self.file_bytes.saturating_sub(limit_bytes / 4))
+    }
+}
+
 /// The threshold of each level, in percent of the limit.
 const LEVEL_THRESHOLDS: [(Level, u64); 3] = [(Level::Caches, 75), (Level::BlockingQueries, 85), (Level::Requests, 95)];
 
@@ -134,9 +154,9 @@ impl Pressure {
         self.level
     }
 
-    /// Records the resident memory, in bytes. Returns the new level if the level changed.
-    pub fn step(&mut self, resident_bytes: u64) -> Option<Level> {
-        let share = resident_bytes.saturating_mul(100) / self.limit_bytes.max(1);
+    /// Records the memory use (see [`ResidentMemory::used_bytes`]). Returns the new level if the level changed.
+    pub fn step(&mut self, used_bytes: u64) -> Option<Level> {
+        let share = used_bytes.saturating_mul(100) / self.limit_bytes.max(1);
         let holds = |(level, mark): &(Level, u64)| {
             let relief = if *level <= self.level { HYSTERESIS_PERCENT } else { 0 };
             share + relief >= *mark
@@ -172,6 +192,12 @@ mod tests {
         ];
         assert_eq!(told, expected);
         assert_eq!(pressure.level(), Nothing);
+    }
+
+    #[test]
+    fn mapped_files_count_for_at_most_a_quarter_of_the_limit() {
+        let used = |file_bytes| ResidentMemory { total_bytes: 100 + file_bytes, file_bytes }.used_bytes(1000);
+        assert_eq!([0, 249, 250, 251, 5000].map(used), [100, 349, 350, 350, 350]);
     }
 
     #[test]

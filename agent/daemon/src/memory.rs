@@ -8,7 +8,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
-use agent_core::pressure::{Level, Pressure};
+use agent_core::pressure::{Level, Pressure, ResidentMemory};
 use agent_core::shortage::Resource;
 use agent_endpoints::Api;
 use tokio::time::{MissedTickBehavior, interval};
@@ -33,24 +33,24 @@ pub async fn enforce_memory_limit(limit_bytes: u64, api: &Api, forget_dns: impl 
             _ = ticks.tick() => {}
             () = api.shedding.wait_for_memory_check_threshold() => {}
         }
-        let resident_bytes = match resident_bytes(&status) {
-            Ok(bytes) => bytes,
+        let used_bytes = match resident_memory(&status) {
+            Ok(resident) => resident.used_bytes(limit_bytes),
             Err(error) => {
                 tracing::error!(%error, "could not measure the agent's memory usage for limits.memory");
                 continue;
             }
         };
-        if let Some(level) = pressure.step(resident_bytes) {
+        if let Some(level) = pressure.step(used_bytes) {
             api.shedding.set_shedding_level(level);
             report_memory_shortage(api, level, limit_bytes);
             match level {
                 Level::None => tracing::info!(
-                    resident_bytes,
+                    used_bytes,
                     limit_bytes,
                     "memory usage has dropped well below limits.memory; no longer shedding load"
                 ),
                 Level::Caches | Level::BlockingQueries | Level::Requests => {
-                    tracing::warn!(resident_bytes, limit_bytes, given_up = ?level, "memory usage is near limits.memory; shedding load");
+                    tracing::warn!(used_bytes, limit_bytes, given_up = ?level, "memory usage is near limits.memory; shedding load");
                 }
             }
         }
@@ -77,13 +77,18 @@ fn report_memory_shortage(api: &Api, level: Level, limit_bytes: u64) {
 }
 
 /// Returns the process's resident memory. Reading from procfs does no disk I/O, so it does not block.
-fn resident_bytes(status: &File) -> io::Result<u64> {
+fn resident_memory(status: &File) -> io::Result<ResidentMemory> {
     let mut text = [0; 4096];
     let length = status.read_at(&mut text, 0)?;
     let text = String::from_utf8_lossy(&text[..length]);
-    let line = text.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-    let kib = line.and_then(|line| line.trim().trim_end_matches(" kB").parse::<u64>().ok());
-    kib.map(|kib| kib << 10).ok_or_else(|| io::Error::other("/proc/self/status does not report memory usage (VmRSS)"))
+    let bytes = |field: &str| {
+        let value = text.lines().find_map(|line| line.strip_prefix(field))?;
+        Some(value.trim().trim_end_matches(" kB").parse::<u64>().ok()? << 10)
+    };
+    let total_bytes =
+        bytes("VmRSS:").ok_or_else(|| io::Error::other("/proc/self/status does not report memory usage (VmRSS)"))?;
+    // Linux has reported this field since version 4.5.
+    Ok(ResidentMemory { total_bytes, file_bytes: bytes("RssFile:").unwrap_or(0) })
 }
 
 #[cfg(test)]
@@ -92,6 +97,8 @@ mod tests {
 
     #[test]
     fn resident_memory_is_read_from_procfs() {
-        assert!(resident_bytes(&File::open("/proc/self/status").unwrap()).unwrap() > 100 << 10);
+        let resident = resident_memory(&File::open("/proc/self/status").unwrap()).unwrap();
+        assert!(resident.total_bytes > 100 << 10);
+        assert!(resident.file_bytes > 0 && resident.file_bytes < resident.total_bytes, "{resident:?}");
     }
 }

@@ -56,9 +56,15 @@ fn the_agent_sends_lifecycle_and_watchdog_notifications_to_the_service_manager()
 
 #[test]
 fn an_agent_at_its_memory_limit_serves_only_status_endpoints() {
-    // Every agent uses more memory than this 16 MiB limit.
     let mut agent = Agent::start(Binary::Lictor, &["-dev", "-hcl=limits { memory = \"16MiB\" }"]);
-    agent.wait_for_line("memory usage is near limits.memory");
+    agent.wait_for_leadership();
+    // The agent accepts local registrations at every level. These take more memory than the whole limit.
+    for number in 0..48 {
+        let check = format!(r#"{{"Name": "large-{number}", "TTL": "1h", "Notes": "{}"}}"#, "x".repeat(400_000));
+        let response = real::http::request(agent.address, "PUT", "/v1/agent/check/register", check.as_bytes());
+        assert_eq!(response.status, 200, "{}", response.text());
+    }
+    agent.wait_for_line("given_up=Requests");
 
     let ask = |path| {
         let mut connection = Connection::open(agent.address).expect("the agent accepts connections");
@@ -77,8 +83,8 @@ fn an_agent_at_its_memory_limit_serves_only_status_endpoints() {
 fn a_server_at_its_memory_limit_accepts_writes_again_after_data_is_deleted() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let data = format!("-data-dir={}", folder.path().display());
-    // The limit has to be high, because the pages of a debug binary alone use more than 60 MiB.
-    let limit = "-hcl=limits { memory = \"256MiB\" }";
+    // The pages of a debug binary take about 60 MiB. If they all counted, the server would accept no data at all.
+    let limit = "-hcl=limits { memory = \"80MiB\" }";
     let mut agent = Agent::start(Binary::Lictor, &["-server", "-bootstrap", "-profile=edge", &data, limit]);
     agent.wait_for_leadership();
     let ask = |method: &str, path: &str, body: &[u8]| {

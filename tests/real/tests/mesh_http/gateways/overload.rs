@@ -43,13 +43,13 @@ fn status_kib(mesh: &Mesh, field: &str) -> u64 {
 
 #[test]
 fn clients_cannot_push_the_agent_far_past_its_memory_limit() {
-    // Derive the limit from the memory usage of an idle agent, because even without clients a debug build needs much
-    // more memory than a release build.
-    let limit_kib = status_kib(&start(None, "").0, "VmRSS:") * 4 / 3 + (8 << 10);
+    let limit_kib = 80 << 10;
     let (mut mesh, _backend) = start(None, &format!("limits {{ memory = \"{limit_kib}KiB\" }}"));
     let clients = open_held_connections(&mesh, 2000, &format!("GET / HTTP/1.1\r\nX-Padding: {}", "x".repeat(60_000)));
     mesh.agent.wait_for_line("memory usage is near limits.memory");
-    assert!(status_kib(&mesh, "VmHWM:") < limit_kib * 5 / 4);
+    // The binary's pages count for a quarter of the limit.
+    let peak_kib = status_kib(&mesh, "VmHWM:") - status_kib(&mesh, "RssFile:") + limit_kib / 4;
+    assert!(peak_kib < limit_kib * 5 / 4, "{peak_kib} KiB");
 
     drop(clients);
     mesh.wait_for_status(HTTP_GATEWAY_PORT, "any", "/", 200);
